@@ -1,6 +1,6 @@
-"""taskd turns the machines of a LAN into one dependable task service.
+"""taskd turns the machines on a LAN into one reliable task service.
 
-`from taskd import task, TaskHandler, Client, AsyncClient, Executor` loads each of them when it is first used.
+The public names (`task`, `TaskHandler`, `Client`, `AsyncClient`, `Executor`, ...) are imported lazily on first use.
 """
 
 from __future__ import annotations
@@ -48,5 +48,5 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """The public names, including those that are not loaded yet."""
+    """Return the public names, including those not yet imported."""
     return sorted(__all__)

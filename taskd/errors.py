@@ -1,6 +1,7 @@
-"""Every error that a user or another node can be shown: a stable code, an HTTP status, and a text that says what to do.
+"""Errors reported to users and other nodes. Each has a stable code, an HTTP status and an actionable message.
 
-Programs decide by `code`, `field` and `details`, never by the text. The docstring of a class is its default text.
+Clients should branch on `code`, `field` and `details`, never on the message. A class's docstring is its default
+message.
 """
 
 from __future__ import annotations
@@ -8,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-NO_DAEMON_EXIT_CODE = 3  # of a command that has ended with NoDaemon
+NO_DAEMON_EXIT_CODE = 3  # exit code of a command that fails with NoDaemon
 
-NO_ANSWER_TYPE = "NoAnswer"  # The error of an HTTP call that was given up while its service had not answered.
+NO_ANSWER_TYPE = "NoAnswer"  # Error type of an HTTP call that was abandoned before the service responded.
 
 
 class TaskdError(Exception):
@@ -18,7 +19,7 @@ class TaskdError(Exception):
 
     code: str = "internal"
     status: int = 500
-    default_advice = ""  # goes with the default text
+    default_advice = ""  # used only with the default message
 
     def __init__(
         self,
@@ -28,14 +29,15 @@ class TaskdError(Exception):
         advice: str = "",
         details: Mapping[str, Any] | None = None,
     ) -> None:
-        """
+        """Create an error.
+
         Args:
-            problem: What is wrong, for people.
-            field: The part of the request that is wrong, if that is known.
-            advice: What to do next, for people. A program that does this by itself shows only `problem`.
-            details: Facts for programs, as JSON. Each class names its keys. Any error may have `owner`, the user or
-                address whose share is full, or `node`, another node that has caused the error (empty if its name
-                is not known).
+            problem: Human-readable description of the error.
+            field: The offending request field, if known.
+            advice: Human-readable next step. A client that takes this step automatically shows only `problem`.
+            details: Machine-readable JSON data; each subclass documents its keys. Any error may have `owner`, the user
+                or address that exceeded its quota, or `node`, the other node that caused the error (empty if its name
+                is unknown).
         """
         if problem is None:
             problem = " ".join((type(self).__doc__ or "").split())
@@ -52,7 +54,7 @@ class TaskdError(Exception):
 
 
 def _restored(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
-    """Restore a pickled error. Process pools pickle the errors of their tasks."""
+    """Restore a pickled error without calling `__init__`. Process pools pickle the errors that their tasks raise."""
     error = cls.__new__(cls, *args)
     error.args = args
     error.__dict__.update(state)
@@ -74,7 +76,7 @@ class Unauthorized(TaskdError):
 
 
 class Forbidden(TaskdError):
-    """You may not do this: it takes a member of the group taskd-admin, or a token with the role admin."""
+    """Permission denied: this requires membership in the taskd-admin group, or a token with the admin role."""
 
     code = "forbidden"
     status = 403
@@ -88,13 +90,13 @@ class NotFound(TaskdError):
 
 
 class DirectoryGone(NotFound):
-    """The worker of the task does not have its directory."""
+    """The task's directory no longer exists on its worker."""
 
     code = "directory_gone"
 
 
 class FilesDeleted(NotFound):
-    """These files were deleted by `taskd clean`, or because they were old and their room was needed."""
+    """These files were deleted by `taskd clean`, or expired and were evicted to free disk space."""
 
     code = "files_deleted"
 
@@ -107,7 +109,7 @@ class MethodNotAllowed(TaskdError):
 
 
 class Ambiguous(TaskdError):
-    """Several task ids end in these characters, or several Slurm jobs have this number."""
+    """Several task IDs end with these characters, or several Slurm jobs have this number."""
 
     code = "ambiguous"
     status = 409
@@ -115,25 +117,25 @@ class Ambiguous(TaskdError):
 
 
 class Conflict(TaskdError):
-    """The state of the task does not allow this."""
+    """The task's state does not allow this operation."""
 
     code = "conflict"
     status = 409
 
 
 class WorkerUnreachable(Conflict):
-    """The directory of the task is on a worker that is off, or cannot read it."""
+    """The task's directory is on a worker that is offline or cannot read it."""
 
     code = "worker_unreachable"
 
 
 class FilesMissing(Conflict):
-    """The leader does not have files that this task names."""
+    """The leader is missing files that this task references."""
 
     code = "files_missing"
 
     def __init__(self, archives: Sequence[str]) -> None:
-        """`details["archives"]` has the names of the archives to upload."""
+        """`details["archives"]` lists the archives to upload."""
         problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
         super().__init__(
             problem,
@@ -150,7 +152,7 @@ class TooSlow(TaskdError):
 
 
 class TooLarge(TaskdError):
-    """The request is larger than the limit."""
+    """The request exceeds the size limit."""
 
     code = "too_large"
     status = 413
@@ -173,7 +175,7 @@ class RateLimited(TaskdError):
 
 
 class NoLeader(TaskdError):
-    """No scheduler leads at the moment."""
+    """The cluster currently has no leader."""
 
     code = "no_leader"
     status = 503
@@ -181,7 +183,7 @@ class NoLeader(TaskdError):
 
 
 class Unavailable(TaskdError):
-    """This part of the cluster does not answer at the moment."""
+    """This part of the cluster is not responding."""
 
     code = "unavailable"
     status = 503
@@ -194,24 +196,24 @@ class Stopping(Unavailable):
 
 
 class DiskHangs(Unavailable):
-    """A disk does not answer."""
+    """A disk is not responding."""
 
 
 class DirectoryHangs(Unavailable):
-    """The directory of users does not answer."""
+    """The user directory service is not responding."""
 
 
 class DiskFull(TaskdError):
-    """The scheduler's disk is nearly full: no new tasks are taken until space is free again."""
+    """The scheduler's disk is nearly full: new tasks are rejected until space is freed."""
 
     code = "disk_full"
     status = 507
 
 
 class NoDaemon(TaskdError):
-    """No taskd daemon answers on this machine."""
+    """No taskd daemon is responding on this machine."""
 
-    code = "no_daemon"  # details: `is_denied`, if the socket is forbidden or the certificate is not the expected one
+    code = "no_daemon"  # details: `is_denied`, if access to the socket is denied or the certificate does not match
     status = 503
     default_advice = "start one with `taskd start --role scheduler,worker`"
 
@@ -235,43 +237,43 @@ class StoreError(TaskdError):
 
 
 class NoRoom(StoreError):
-    """The disk of the database is full. Nothing was written, so the same can be tried again."""
+    """The database disk is full. Nothing was written, so the operation can be retried."""
 
 
 class DatabaseDamaged(StoreError):
-    """A part of the database cannot be read, and never will be."""
+    """Part of the database is corrupt and cannot be read."""
 
 
 class FilesDamaged(TaskdError):
-    """A stored copy of the files of a task does not have the bytes that were sent."""
+    """The stored files of a task do not match the data that was uploaded."""
 
 
 class ProtocolError(TaskdError):
-    """The peer violates the protocol."""
+    """The peer violated the protocol."""
 
     code = "protocol"
 
 
 class Refused(TaskdError):
-    """The peer was refused."""
+    """The peer was rejected."""
 
     code = "refused"
 
 
 def short_list(names: Sequence[str], at_most: int) -> str:
-    """The first `at_most` names for a message, with an ellipsis if there are more: "a, b, …"."""
+    """Join the first `limit` names, adding an ellipsis if there are more: "a, b, …"."""
     more = ", …" if len(names) > at_most else ""
     return ", ".join(names[:at_most]) + more
 
 
 def message_in(answer: Mapping[str, Any]) -> str:
-    """The text for people in the JSON of an error answer: the problem and the advice."""
+    """Return the human-readable message (problem and advice) of a JSON error response."""
     error = answer["error"]
     return TaskdError(str(error["message"]), advice=str(error.get("advice", ""))).message
 
 
 def describe(error: Exception) -> str:
-    """An error as the end of a sentence for users."""
+    """Format an exception for use at the end of a user-facing message."""
     if isinstance(error, OSError) and error.strerror:
         name = error.filename.decode(errors="replace") if isinstance(error.filename, bytes) else error.filename
         return f"{name}: {error.strerror}" if name else error.strerror

@@ -1,10 +1,11 @@
-"""`python -I -S isolated.py`: taskd with only the packages in the environment's own directories.
+"""Entry point for `python -I -S isolated.py`: runs taskd with only the packages installed in its environment.
 
-The system service starts this way. Python then reads no `.pth` files, with which an editable installation adds a
-directory of its author. With -S it also ignores the virtual environment, so this script finds that as `site` does.
+The system service starts this way so that Python skips `.pth` files, which an editable installation uses to add its
+author's directory to the path. With -S, Python also ignores the virtual environment, so this script locates it the way
+`site` does.
 
-The command `taskd` cannot be isolated: pip rewrites that script, and Python reads `.pth` files before its first line.
-So the installer and `doctor` also check where these files lead (install/linked_code.py).
+The `taskd` command cannot be isolated: pip rewrites that script, and Python reads `.pth` files before running it. The
+installer and `doctor` therefore also check where these files point (install/linked_code.py).
 """
 
 import re
@@ -18,7 +19,7 @@ def _add_packages() -> None:
     prefixes = [sys.base_prefix, sys.base_exec_prefix]
     settings = Path(sys.executable).parents[1] / "pyvenv.cfg"
     if settings.exists():
-        sys.prefix = sys.exec_prefix = str(settings.parent)  # `sysconfig` finds programs such as uv by these.
+        sys.prefix = sys.exec_prefix = str(settings.parent)  # `sysconfig` uses these to find programs such as uv.
         has_system_packages = re.search(rb"(?im)^include-system-site-packages *= *true", settings.read_bytes())
         prefixes = [sys.prefix, *prefixes] if has_system_packages else [sys.prefix]
     sys.path += dict.fromkeys([*site.getsitepackages(prefixes), str(Path(__file__).parents[1])])

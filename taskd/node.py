@@ -1,8 +1,10 @@
-"""One daemon's roles together: handle(event, now), then take_effects(now) once a turn, and next_deadline(now).
+"""Combines one daemon's roles into a single state machine without I/O.
 
-The tables ON_EVENT and ON_MESSAGE list how a role handles each event and message. They are at the end of scheduler.py,
+The shell calls handle(event, now), then take_effects(now) once per tick, and next_deadline(now).
+
+The ON_EVENT and ON_MESSAGE tables map each event and message to a role's handler. They are at the end of scheduler.py,
 election/leadership.py and worker/state/worker.py. A node that is both scheduler and worker sends the same messages to
-itself, without a network.
+itself, bypassing the network.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from taskd.scheduler.scheduler import Scheduler
 from taskd.worker.state import worker
 from taskd.worker.state.worker import Worker
 
-ROUNDS_MAX = 1000  # Rounds of a node's messages to itself in one turn. More rounds mean a bug: an endless loop.
+ROUNDS_MAX = 1000  # Rounds of self-addressed messages per tick. More than this means an infinite loop.
 
 Table = Mapping[Any, Callable[..., None]]  # the handler for each type of event or message
 
@@ -54,7 +56,7 @@ class Node:
         self.info = info
         self.scheduler: Scheduler | None = None
         self.worker: Worker | None = None
-        self._parts: list[tuple[Any, Table, Table]] = []  # each part with its ON_EVENT and ON_MESSAGE
+        self._parts: list[tuple[Any, Table, Table]] = []  # (component, ON_EVENT, ON_MESSAGE)
         if scheduler_settings is not None:
             common = SchedulerContext(info, scheduler_settings, random, self.utc, self.awake, next_after)
             self.scheduler = Scheduler(common, is_founder=is_founder, files_port=files_port)
@@ -70,21 +72,21 @@ class Node:
         self._suspended_s = 0.0
 
     def utc(self, now: float) -> float:
-        """UTC seconds at the monotonic `now`."""
+        """Convert the monotonic `now` to UTC seconds."""
         return now + self._utc_offset_s
 
     def awake(self, now: float) -> float:
-        """The monotonic `now` without the time that the machine was suspended. Work is measured on this clock."""
+        """Return the monotonic `now` minus the time spent suspended. Work is measured on this clock."""
         return now - self._suspended_s
 
     @property
     def leads_or_claims(self) -> bool:
-        """Whether to report to a node of another version that this node leads."""
+        """Whether to report this node as the leader to a node with a different protocol version."""
         return self.scheduler is not None and self.scheduler.leadership.leads_or_claims
 
     @property
     def may_lead(self) -> bool:
-        """Whether to report to a node of another version that this node would lead, if only after its start-up."""
+        """Whether to report this node as a leader candidate (even while starting up) to a node with another version."""
         return self.scheduler is not None and not self.scheduler.leadership.is_stopping
 
     def handle(self, event: ev.Event, now: float) -> None:
@@ -109,7 +111,7 @@ class Node:
                 handler(part, sender, message, now)
 
     def take_effects(self, now: float) -> list[Effect]:
-        """Return the effects to carry out now, in order. Call this at the end of each turn that had events."""
+        """Return the effects to execute now, in order. Call this at the end of each tick that had events."""
         for_shell: list[Effect] = []
         for _ in range(ROUNDS_MAX):
             effects = self.worker.end_turn(now) if self.worker is not None else []
@@ -140,7 +142,7 @@ class Node:
         return is_worker_done and (self.scheduler is None or self.scheduler.has_stopped)
 
     def next_deadline(self, now: float) -> float | None:
-        """When to send Ticked, monotonic, or None."""
+        """Return the monotonic time at which to send Ticked, or None."""
         return earliest(
             self.scheduler.next_deadline(now, self._utc_offset_s) if self.scheduler is not None else None,
             self.worker.next_deadline() if self.worker is not None else None,

@@ -1,1 +1,1 @@
-"""The settings: their description, and how they are read."""
+"""Defines and loads the daemon's settings."""

@@ -1,6 +1,6 @@
-"""When a worker takes tasks: ranges such as "Mon-Fri 19:00-07:00" in the local time of its machine.
+"""Worker availability hours: ranges such as "Mon-Fri 19:00-07:00" in the machine's local time.
 
-Ranges use wall-clock time, so 19:00 is 19:00 both before and after a change to summer time.
+Ranges use wall-clock time, so 19:00 is 19:00 both before and after a daylight saving time change.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from datetime import datetime
 _DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _DAY = "|".join(_DAYS)
 _TIME = "(?:[01]?[0-9]|2[0-3]):[0-5][0-9]|24:00"
-HOURS = f"({_DAY})(?:-({_DAY}))?(?: +({_TIME})-({_TIME}))?"  # regular expression
+HOURS = f"({_DAY})(?:-({_DAY}))?(?: +({_TIME})-({_TIME}))?"
 _DAY_MINUTES = 24 * 60
 _WEEK_MINUTES = 7 * _DAY_MINUTES
 
 
 def minutes_closed(hours: Iterable[str], local: datetime) -> int:
-    """The minutes from the local time `local` until the next range begins; 0 during a range.
+    """Return the minutes from `local_time` until the next range starts, or 0 during a range.
 
-    A range that crosses midnight belongs to the day on which it begins.
+    A range that crosses midnight belongs to the day on which it starts.
     """
     minute = local.weekday() * _DAY_MINUTES + local.hour * 60 + local.minute
     wait = _WEEK_MINUTES

@@ -1,7 +1,7 @@
-"""The kinds of values that settings have: how each kind is parsed, its bounds, and its description for errors.
+"""Rules for setting values: how each kind is parsed, range-checked and described in errors.
 
-Text values (environment, flags) look like TOML without quotes. Lists are separated by commas; tables are lists of
-name=value.
+Text values (from the environment or flags) look like TOML without quotes. Lists are comma-separated, and tables are
+lists of name=value.
 """
 
 from __future__ import annotations
@@ -18,21 +18,20 @@ from taskd.util.formats.sizes import format_size, size_bytes
 from taskd.util.formats.urls import is_http_url
 from taskd.util.formats.values import duration_s, format_duration
 
-PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
+PATH_BYTES_MAX = 4095  # Linux's PATH_MAX, without the terminating NUL.
 TABLE_NAMES_MAX = 64
-# Every cluster key contains this text. If a user gives a key instead of the path of its file, errors must not show the
-# key.
+# Every cluster key contains this text. If a user passes a key instead of a key file path, errors must not show the key.
 KEY_MARK = "-key-v1:"
 _SWITCH = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 _ADDRESS = re.compile(r"(?:\[(?P<ip6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<host>[^\s:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
 class Rule(Struct, frozen=True):
-    """One kind of value.
+    """Parses and validates one kind of value.
 
-    `allowed` ends a sentence that starts with "must be". `read` converts a value from TOML. `from_text` converts text
-    from the environment or the command line into a TOML value. Both functions raise ValueError for an invalid value.
-    The text of that error, if any, is appended to `allowed`.
+    `allowed` completes a sentence that starts with "must be". `read` converts a TOML value. `from_text` converts text
+    from the environment or the command line to a TOML value. Both raise ValueError for an invalid value, and that
+    error's message, if any, is appended to `allowed`.
     """
 
     allowed: str
@@ -41,8 +40,6 @@ class Rule(Struct, frozen=True):
 
 
 def switch() -> Rule:
-    """On or off."""
-
     def read(value: object) -> bool:
         if not isinstance(value, bool):
             raise ValueError
@@ -52,25 +49,24 @@ def switch() -> Rule:
 
 
 def whole(least: int, most: int) -> Rule:
-    """A whole number."""
     allowed = f"a whole number from {least} " + (f"to {most:_}" if most < 1 << 62 else "up")
     return _within(least, most, int, allowed, int)
 
 
 def number(least: float, most: float, unit: str = "") -> Rule:
-    """A number with a fraction."""
+    """Return a rule for a floating-point number."""
     unit = f" of {unit}" if unit else ""
     return _within(least, most, float, f"a number{unit} from {least:.15g} to {most:.15g}", float)
 
 
 def duration(least_s: float, most_s: float) -> Rule:
-    """A duration in seconds."""
+    """Return a rule for a duration, parsed to seconds."""
     allowed = f'a duration such as "7d" or "1h30m", or seconds, from {format_duration(least_s)} to '
     return _within(least_s, most_s, float, allowed + format_duration(most_s), duration_s, has_unit=True)
 
 
 def size(least: int, most: int) -> Rule:
-    """A number of bytes."""
+    """Return a rule for a size, parsed to bytes."""
     allowed = f'a size such as "512MiB" or "2GiB", or bytes, from {format_size(least)} to {format_size(most)}'
     return _within(least, most, int, allowed, size_bytes, has_unit=True)
 
@@ -78,17 +74,17 @@ def size(least: int, most: int) -> Rule:
 def _within(
     least: float, most: float, kind: type[float], allowed: str, parse: Callable[[str], float], *, has_unit: bool = False
 ) -> Rule:
-    """A rule for a number within bounds. With `has_unit`, the TOML value can also be text, such as "7d"."""
+    """Return a rule for a number in a range. With `has_unit`, the TOML value can also be a string such as "7d"."""
 
     def from_text(text: str) -> float:
         try:
             return parse(text)
         except ValueError:
-            raise ValueError from None  # The error needs no text of its own: `allowed` explains enough.
+            raise ValueError from None  # No message needed: `allowed` explains enough.
 
     def read(value: Any) -> Any:
         found = from_text(value) if has_unit and isinstance(value, str) else value
-        # Not-a-number is in no range, so it is refused here too.
+        # NaN fails the range check, so it is rejected too.
         if isinstance(found, bool) or not isinstance(found, int | kind) or not least <= found <= most:
             raise ValueError
         return kind(found)
@@ -97,8 +93,6 @@ def _within(
 
 
 def word(*words: str) -> Rule:
-    """One word of a fixed list."""
-
     def read(value: object) -> str:
         if value not in words:
             raise ValueError(did_you_mean(str(value), words))
@@ -108,7 +102,7 @@ def word(*words: str) -> Rule:
 
 
 def text(form: str, what: str) -> Rule:
-    """Text that matches the regular expression `form` as a whole. `what` describes the form to users."""
+    """Return a rule for a string that fully matches `pattern`. `description` explains the format to users."""
 
     def read(value: object) -> str:
         if not isinstance(value, str) or re.fullmatch(form, value) is None:
@@ -119,7 +113,7 @@ def text(form: str, what: str) -> Rule:
 
 
 def printable(chars_max: int) -> Rule:
-    """Any printable text on one line."""
+    """Return a rule for a single line of printable text."""
 
     def read(value: object) -> str:
         if not isinstance(value, str) or len(value) > chars_max or not value.isprintable():
@@ -130,7 +124,7 @@ def printable(chars_max: int) -> Rule:
 
 
 def file_path() -> Rule:
-    """The path of a file or directory; empty for the default. Relative paths in text start at the working directory."""
+    """Return a rule for a path (empty: the default). Text values may be relative to the working directory."""
 
     def read(value: object) -> str:
         if not isinstance(value, str):
@@ -152,8 +146,6 @@ def file_path() -> Rule:
 
 
 def http_url() -> Rule:
-    """The URL of an HTTP service."""
-
     def read(value: object) -> str:
         if not isinstance(value, str) or not is_http_url(value):
             raise ValueError
@@ -163,7 +155,7 @@ def http_url() -> Rule:
 
 
 def file_mode() -> Rule:
-    """Permissions of a file that its owner can read and write."""
+    """Return a rule for octal file permissions that include owner read and write."""
 
     def read(value: object) -> int:
         if not isinstance(value, str) or re.fullmatch("0?[67][0-7]{2}", value) is None:
@@ -174,8 +166,7 @@ def file_mode() -> Rule:
 
 
 def address(port_default: int, *, is_listen: bool = False) -> Rule:
-    """An address as HOST:PORT. With `is_listen`, the host can be missing (all addresses) and port 0 means any free
-    port."""
+    """Return a rule for HOST:PORT. With `is_listen`, the host is optional (all addresses) and port 0 means any port."""
 
     def read(value: object) -> str:
         found = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
@@ -195,7 +186,7 @@ def address(port_default: int, *, is_listen: bool = False) -> Rule:
 
 
 def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
-    """A list from which duplicates are removed. With `has_order` they are kept, as for the words of a command."""
+    """Return a rule for a list. Duplicates are removed unless `keeps_duplicates` is set, as for an argv."""
 
     def read(value: object) -> tuple[Any, ...]:
         if not isinstance(value, list | tuple):
@@ -213,7 +204,7 @@ def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
 
 
 def one_or_list(one: Rule, many: Rule) -> Rule:
-    """One value, or a list of other values. Text is a list if it contains a comma."""
+    """Return a rule for either a single value or a list. Text is parsed as a list if it contains a comma."""
 
     def read(value: object) -> Any:
         return (many if isinstance(value, list | tuple) else one).read(value)
@@ -225,7 +216,7 @@ def one_or_list(one: Rule, many: Rule) -> Rule:
 
 
 def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
-    """Values by name. Names in `reserved` have their own settings."""
+    """Return a rule for a TOML table. Names in `reserved` are rejected, because they are separate settings."""
 
     def read(value: object) -> dict[str, Any]:
         if not isinstance(value, dict) or len(value) > TABLE_NAMES_MAX:
@@ -250,7 +241,7 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """A hint at the most similar known word; empty if none is similar."""
+    """Return a hint suggesting the closest known word, or an empty string if none is similar."""
     close = difflib.get_close_matches(word.lower(), list(known), n=1)
     return f"did you mean {close[0]}?" if close else ""
 
@@ -260,7 +251,7 @@ def _split(text: str) -> list[str]:
 
 
 def _read_item(read: Callable[[Any], Any], value: object, name: str) -> Any:
-    """Read one item of a list or table. An error names the item."""
+    """Parse one item of a list or table, identifying the item in any error."""
     try:
         return read(value)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""Service declarations. [worker.services] and `PUT /v1/node/services/NAME` have the same fields and the same rules."""
+"""Parses service declarations. [worker.services] and `PUT /v1/node/services/NAME` share the same fields and rules."""
 
 from __future__ import annotations
 
@@ -41,18 +41,18 @@ class ServiceDeclaration(Struct, frozen=True, omit_defaults=True):
 
     url: str  # may contain a password
     types: tuple[str, ...]
-    max_concurrent: int = 0  # 0: only the worker's slots limit the open calls
-    timeout: float | None = None  # seconds; 0: none; None: the default of all HTTP calls
+    max_concurrent: int = 0  # 0: only the worker's slots limit in-flight calls
+    timeout: float | None = None  # seconds; 0: none; None: the default for HTTP calls
     retries: int = 0
 
     def as_setting(self, name: str) -> object:
-        """The value for `taskd config show`: the short form if possible, and without the secrets in the URL."""
+        """Return the value for `taskd config show`: the short form if possible, with URL secrets removed."""
         url = public_url(self.url)
         return url if self == ServiceDeclaration(self.url, (name,)) else to_builtins(self) | {"url": url}
 
 
 class InvalidDeclaration(ValueError):
-    """A declaration has an invalid or unknown field. The message never repeats a URL."""
+    """A declaration has an invalid or unknown field. The message never includes a URL."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field} {problem}")

@@ -1,7 +1,8 @@
-"""Every setting: its key, type, bounds and default. config/taskd.toml explains each setting. Later sources win:
-defaults, /etc/taskd/taskd.toml, TASKD_* variables, flags.
+"""Defines every setting: its key, type, range and default.
 
-Each field below is one key. Values are ready for use: sizes in bytes, durations in seconds, absolute paths, addresses
+config/taskd.toml documents each setting. Later sources win: defaults, /etc/taskd/taskd.toml, TASKD_* variables, flags.
+
+Each field below is one key. Values are normalized: sizes in bytes, durations in seconds, absolute paths, and addresses
 with a port.
 """
 
@@ -81,7 +82,7 @@ class NetworkSection(Struct, frozen=True):
 
 
 class SchedulerSection(Struct, frozen=True):
-    """[scheduler] How tasks are stored and given to workers."""
+    """[scheduler] How tasks are stored and dispatched to workers."""
 
     queued_max: Annotated[int, rules.whole(1, 1_000_000_000)] = 10_000_000
     worker_grace_s: Annotated[float, rules.number(0, 86400, "seconds")] = 5.0
@@ -103,7 +104,7 @@ class SchedulerSection(Struct, frozen=True):
 
 
 class StoreSection(Struct, frozen=True):
-    """[store] Where schedulers keep the tasks."""
+    """[store] Where schedulers store tasks."""
 
     url: Annotated[str, rules.text(f"({DATABASE_URL_PATTERN})?", f"a URL such as {STORE_URL_EXAMPLE}")] = ""
 
@@ -181,7 +182,7 @@ SETTINGS: dict[str, rules.Rule] = {
     for section, kind in get_type_hints(Config).items()
     for name, hint in get_type_hints(kind, include_extras=True).items()
 }
-"""Every key, as `section.key`, in the order of the file."""
+"""Every key, as `section.key`, in the same order as the configuration file."""
 
 RELOADABLE = frozenset({
     "node.key_grace", "node.files_max", "node.log_level",
@@ -193,16 +194,16 @@ RELOADABLE = frozenset({
     "worker.hours", "worker.software", "worker.handlers", "worker.handler_path", "worker.allow_exec",
     "worker.services", "api.restricted_users",
 })  # fmt: skip
-"""The keys that SIGHUP can change. Changes of other keys need a restart."""
+"""The keys that SIGHUP can reload. Changing any other key requires a restart."""
 
 
 def load(
     path: Path | str | None = None, environ: Mapping[str, str] = os.environ, overrides: Mapping[str, object] = {}
 ) -> Config:
-    """The settings from a file (None: the default path, if the file exists), the environment, and flags by
-    `section.key`.
+    """Load the settings from a file, the environment, and `overrides` (flags, keyed by `section.key`).
 
-    Raises ConfigError with one line for each problem: where it is, the key, the value, and what is allowed.
+    If `path` is None, the default file is read if it exists. Raises ConfigError with one line per problem: its source,
+    the key, the value, and what is allowed.
     """
     sources = Sources(SETTINGS)
     usual = Path(paths.places(environ).config, paths.CONFIG_NAME)
@@ -229,10 +230,10 @@ def load(
 
 
 def socket_path(node: NodeSection, roles: Sequence[str]) -> str:
-    """Where a daemon listens: at the configured path, or in the configured state directory, or in the run directory.
+    """Return the daemon's socket path: the configured one, or one in the configured state directory or run directory.
 
-    A daemon with one role uses the name of that role, because the other role may run beside it. If that longer
-    name does not fit into the path of a socket, it uses the usual name.
+    A single-role daemon uses a role-specific name, because the other role may run on the same machine. If that makes
+    the path too long for a socket, it falls back to the default name.
     """
     if node.socket:
         return node.socket
@@ -244,22 +245,22 @@ def socket_path(node: NodeSection, roles: Sequence[str]) -> str:
 
 
 def key_path(config: Config) -> Path:
-    """The path of the cluster key."""
+    """Return the path of the cluster key file."""
     return Path(config.node.key_file or paths.key_file())
 
 
 def tokens_path(config: Config) -> Path:
-    """The path of the file with the digests of tokens."""
+    """Return the path of the file that stores token digests."""
     return Path(config.api.tokens_file or key_path(config).with_name(TOKENS_NAME))
 
 
 def changes(old: Config, new: Config) -> tuple[list[str], list[str]]:
-    """The keys that differ: first those that a reload changes, then those that need a restart."""
+    """Return the keys that differ, as (reloadable, requiring a restart)."""
     changed = [key for key in SETTINGS if value_of(old, key) != value_of(new, key)]
     return [key for key in changed if key in RELOADABLE], [key for key in changed if key not in RELOADABLE]
 
 
 def value_of(config: Config, key: str) -> Any:
-    """The value of a key given as `section.key`."""
+    """Return the value of the setting `key`, given as `section.key`."""
     section, _, name = key.partition(".")
     return getattr(getattr(config, section), name)

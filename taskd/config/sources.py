@@ -16,22 +16,22 @@ from taskd.errors import ConfigError
 from taskd.util.formats.urls import without_password
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
-# Dots in one line. The TOML parser's memory grows with the square of the number of a key's dotted parts. A valid list
-# of 256 addresses has 768 dots.
+# Dots per line. The TOML parser's memory use is quadratic in the number of parts of a dotted key. A valid list of 256
+# addresses has 768 dots.
 LINE_DOTS_MAX = 2000
 REASON_CHARS_MAX = 300
-SHOWN_CHARS_MAX = 80  # Characters of a wrong value that an error shows.
-# Variables of clients, tasks and tests. They are not settings, but a daemon may inherit them.
+SHOWN_CHARS_MAX = 80  # How much of an invalid value an error shows.
+# Variables used by clients, tasks and tests. They are not settings, but a daemon may inherit them.
 OTHER_VARIABLES = frozenset({
     "TASKD_ACCESS", "TASKD_ARRAY_ID", "TASKD_ATTEMPT", "TASKD_DEBUG", "TASKD_ERROR_FILE", "TASKD_FAILPOINT",
     "TASKD_FENCE", "TASKD_INDEX", "TASKD_INPUTS", "TASKD_ITEM", "TASKD_PROGRESS_FILE", "TASKD_RESULT_FILE",
     "TASKD_SOCKET", "TASKD_SUPERVISOR", "TASKD_TASK_DIR", "TASKD_TASK_ID", "TASKD_WORKER",
 })  # fmt: skip
-PROBLEMS_MAX = 20  # Problems shown at once. More of them would not help.
+PROBLEMS_MAX = 20  # Problems reported in one error. More would not help.
 
 
 class Sources:
-    """Values by key (`section.name`) and all problems found. A later source replaces values of an earlier source."""
+    """Collects values by key (`section.name`), and any problems found. Later sources override earlier ones."""
 
     def __init__(self, settings: Mapping[str, Rule]) -> None:
         self._settings = settings
@@ -84,8 +84,10 @@ class Sources:
                     self._read_value(f"{section}.{name}", value, str(path), f"[{section}] {name}", is_text=False)
 
     def read_environment(self, environ: Mapping[str, str]) -> None:
-        """Read all variables TASKD_<SECTION>_<NAME>. Tasks and clients have other TASKD_* variables, which are ignored.
-        A variable that looks like a misspelt setting is reported as a problem."""
+        """Read all TASKD_<SECTION>_<NAME> variables.
+
+        Other TASKD_* variables belong to tasks and clients and are ignored, unless they look like a misspelled setting.
+        """
         for variable, text in sorted(environ.items()):
             if not variable.startswith("TASKD_") or variable in OTHER_VARIABLES:
                 continue
@@ -101,11 +103,11 @@ class Sources:
             self._read_value(key, value, "the command line", key, is_text=isinstance(value, str))
 
     def section(self, section: str) -> dict[str, Any]:
-        """All values of one section, by name."""
+        """Return all values in one section, by name."""
         return {_name(key): value for key, value in self._values.items() if _section(key) == section}
 
     def report_conflict(self, values: Mapping[str, object], why: str) -> None:
-        """Report values that are valid alone but not together."""
+        """Report values that are individually valid but conflict with each other."""
         shown = ", ".join(
             f"{key} = {_shown(value)} ({self._origins.get(key, 'the default')})" for key, value in values.items()
         )
@@ -122,7 +124,7 @@ class Sources:
                 )
 
     def check(self) -> None:
-        """Raise ConfigError with one line for each problem, if there are any."""
+        """Raise ConfigError with one line per problem, if there are any."""
         if not self._problems:
             return
         lines = [text for _, text in self._problems[:PROBLEMS_MAX]]
@@ -132,7 +134,7 @@ class Sources:
         raise ConfigError("\n".join(lines), field=first_field or None)
 
     def _read_value(self, key: str, value: object, origin: str, written: str, is_text: bool) -> None:
-        """Read one value. `written` is the key as it is written in its source."""
+        """Parse one value. `display_key` is the key as spelled in its source."""
         rule = self._settings.get(key)
         if rule is None:
             self._add_problem(key, f"{origin}: {_printable(written)}: there is no such key; {self._key_hint(key)}")
@@ -150,7 +152,7 @@ class Sources:
         self._problems.append((key, text))
 
     def _key_hint(self, key: str) -> str:
-        """The setting that an unknown key was probably meant to be."""
+        """Suggest the setting that an unknown key was probably meant to be."""
         own = [_name(known) for known in self._settings if _section(known) == _section(key)]
         meant = did_you_mean(_name(key), own)
         elsewhere = self._sections_with(_name(key))
@@ -159,15 +161,16 @@ class Sources:
         return meant or "there are " + ", ".join(own)
 
     def _variable_hint(self, section: str, name: str) -> str:
-        """The setting that a variable with a wrong or missing section was probably meant to be. Empty if none is
-        similar."""
+        """Suggest a setting for a variable with a wrong or missing section. Returns an empty string if none is
+        similar.
+        """
         bare = f"{section}_{name}".rstrip("_")
         if sections := self._sections_with(bare):
             return f"did you mean TASKD_{sections[0].upper()}_{bare.upper()}?"
         return did_you_mean(section, self._sections).replace("did you mean", "did you mean the section") if name else ""
 
     def _unknown_section(self, section: str) -> str:
-        """The error text for an unknown top-level name: a key outside its section, or a misspelt section."""
+        """Return the error for an unknown top-level name: a key outside its section, or a misspelled section."""
         sections = self._sections_with(section)
         if sections:
             return f"{section} belongs in a section: write it below [{sections[0]}]"
@@ -175,7 +178,7 @@ class Sources:
         return f"[{_printable(section)}]: there is no such section; {hint}"
 
     def _sections_with(self, name: str) -> list[str]:
-        """The sections that have a key with this name."""
+        """Return the sections that have a key with this name."""
         return [_section(key) for key in self._settings if _name(key) == name]
 
 
@@ -194,7 +197,7 @@ def _name(key: str) -> str:
 
 
 def _shown(value: object) -> str:
-    """A value as it was written, on one line and shortened. Keys and passwords are never shown."""
+    """Format a value for an error message: one line, truncated, with keys and passwords hidden."""
     text = json.dumps(_without_passwords(value), ensure_ascii=False, default=str)
     return "(a key)" if KEY_MARK in text else _printable(text)
 
@@ -208,6 +211,6 @@ def _without_passwords(value: object) -> object:
 
 
 def _printable(text: str, chars_max: int = SHOWN_CHARS_MAX) -> str:
-    """Text from outside, safe to print."""
+    """Escape and truncate untrusted text so that it is safe to print."""
     shown = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
     return shown if len(shown) <= chars_max else shown[: chars_max - 1] + "…"

@@ -1,1 +1,1 @@
-"""The pure model that both roles share: tasks, events and effects."""
+"""The pure model shared by schedulers and workers: tasks, events and effects."""

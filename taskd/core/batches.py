@@ -1,4 +1,4 @@
-"""Cuts lists into batches by their size in bytes, so that each batch fits into a message."""
+"""Splits lists into size-limited batches, so that each batch fits in a message."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Item = TypeVar("Item")
 def batches(
     items: Iterable[Item], size_of: Callable[[Item], int], bytes_max: int, count_max: int
 ) -> Iterator[tuple[Item, ...]]:
-    """The items in order, in batches of at most `bytes_max` and `count_max`. A larger item is alone in its batch."""
+    """Yield the items in order, in batches within `bytes_max` and `count_max`. An oversized item gets its own batch."""
     batch: list[Item] = []
     batch_bytes = 0
     for item in items:

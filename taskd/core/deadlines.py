@@ -13,7 +13,7 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 def earliest(*times: float | None) -> float | None:
-    """The earliest of these times, ignoring None. A plain loop, because it runs a dozen times per turn."""
+    """Return the earliest of these times, ignoring None. Uses a simple loop, because it runs a dozen times per tick."""
     least = None
     for time in times:
         if time is not None and (least is None or time < least):
@@ -21,19 +21,18 @@ def earliest(*times: float | None) -> float | None:
     return least
 
 
-# Stale items stay in the heap until they reach the top, or until they outnumber the live items by more than this
-# number.
+# Stale items stay in the heap until they reach the top, or outnumber the live items by more than this.
 GARBAGE_MIN = 64
 
 
 class _Deadline(Struct, Generic[Key], order=True):
     due: float
-    number: int  # Unique and rising, so that equal deadlines keep their order and keys are never compared.
+    number: int  # Unique and increasing, so that equal deadlines keep their order and keys are never compared.
     key: Key
 
 
 class Deadlines(Generic[Key]):
-    """At most one deadline for each key. All times use the same clock, which the caller chooses."""
+    """Holds at most one deadline per key. All times use the same clock, which the caller chooses."""
 
     def __init__(self) -> None:
         self._items: dict[Key, _Deadline[Key]] = {}
@@ -54,17 +53,17 @@ class Deadlines(Generic[Key]):
         self._drop_garbage()
 
     def clear(self, key: Key) -> None:
-        """Forget the deadline of `key`, if it has one."""
+        """Remove the deadline of `key`, if it has one."""
         if self._items.pop(key, None) is not None:
             self._drop_garbage()
 
     def get(self, key: Key) -> float | None:
-        """When `key` is due, or None."""
+        """Return the deadline of `key`, or None."""
         item = self._items.get(key)
         return None if item is None else item.due
 
     def next(self) -> float | None:
-        """When the earliest deadline is due, or None."""
+        """Return the earliest deadline, or None."""
         heap = self._heap
         while heap:
             first = heap[0]
@@ -74,7 +73,7 @@ class Deadlines(Generic[Key]):
         return None
 
     def latest(self, count: int) -> list[tuple[Key, float]]:
-        """The `count` keys that are due last, with their deadlines."""
+        """Return the `count` keys that are due last, with their deadlines."""
         items = sorted(self._items.values())
         return [(item.key, item.due) for item in items[max(0, len(items) - count) :]]
 

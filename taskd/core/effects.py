@@ -1,4 +1,4 @@
-"""The effects: everything that a Node asks its shell to do. The shell carries them out in order."""
+"""Effects: the actions that a Node asks its shell to perform. The shell executes them in order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from taskd.protocol.messages import (
 
 
 class Effect(Struct, frozen=True):
-    """Something for the shell to do."""
+    """An action for the shell to perform."""
 
 
 class Send(Effect, frozen=True):
@@ -30,16 +30,16 @@ class Send(Effect, frozen=True):
 
 
 class Disconnect(Effect, frozen=True):
-    """Close the connection to a peer that breaks the protocol. The core then receives PeerDown."""
+    """Close the connection to a peer that violated the protocol. The core then receives PeerDown."""
 
     node_id: int
     reason: str
 
 
 class Purge(Struct, frozen=True):
-    """Remove the tasks that another scheduler has purged.
+    """Remove the tasks that another scheduler purged.
 
-    A task is removed if its id is above `after` and at most `until` (empty: no bound), the id is not in `present`, and
+    A task is removed if its ID is above `after` and at most `until` (empty: no bound), the ID is not in `present`, and
     `version_vector` covers its last change.
     """
 
@@ -50,45 +50,45 @@ class Purge(Struct, frozen=True):
 
 
 class Commit(Effect, frozen=True):
-    """Write these changes in one transaction; answer Committed or CommitFailed. One commit is in flight at a time."""
+    """Write these changes in one transaction; yields Committed or CommitFailed. One commit is in flight at a time."""
 
     seq: int
     term: Term | None = None  # the greatest term that this node has seen; None if unchanged
     inserted: list[TaskRow] = []
     updated: list[TaskRow] = []
-    # Rows from other schedulers. A row is written if its task is new, or its commit id ranks above the stored row's.
+    # Rows from other schedulers. A row is written if its task is new, or its commit ID ranks above the stored row's.
     taken: list[TaskRow] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
     version_vector: list[CommitId] = []  # the last lsn of each term that has advanced; never lower than before
     last_purge: CommitId | None = None  # None if unchanged
     has_unreplicated: bool | None = None  # whether rows exist that the version vector does not cover; None if unchanged
-    metadata: list[MetadataRow] = []  # rows and removals, at most one for each key
-    # None if this commit contains no decisions of this scheduler. In a shared store, the first commit of a term takes
-    # the lead, later commits are written only while that term leads, and commits without an id are not written.
+    metadata: list[MetadataRow] = []  # rows and removals, at most one per key
+    # None if this commit contains no decisions by this scheduler. In a shared store, a term's first commit acquires
+    # leadership, later commits are written only while that term leads, and commits without an ID are not written.
     commit_id: CommitId | None = None
 
 
 class Read(Effect, frozen=True):
-    """Read the database. The answer carries the same `call` number."""
+    """Read from the database. The resulting event carries the same `call` number."""
 
     call: int
 
 
 class ReadAll(Read, frozen=True):
-    """Read what a scheduler needs at start, except tasks; answer Reloaded."""
+    """Read everything that a scheduler needs at startup, except tasks; yields Reloaded."""
 
 
 class ReadBacklog(Read, frozen=True):
-    """Read unfinished tasks by id, above `after`, some thousands at a time; answer BacklogRead."""
+    """Read unfinished tasks with IDs above `after`, a few thousand at a time; yields BacklogRead."""
 
     after: bytes
 
 
 class ReadLacking(Read, frozen=True):
-    """Read tasks by id, above `after`, whose last change `version_vector` does not cover; answer RowsRead.
+    """Read tasks with IDs above `after` whose last change is not covered by `version_vector`; yields RowsRead.
 
-    An answer has at most about 500 rows or 1 MiB. It is empty if the scanned part of the table has no such tasks.
+    A result has at most about 500 rows or 1 MiB. It is empty if the scanned part of the table has no such tasks.
     """
 
     version_vector: tuple[CommitId, ...]
@@ -96,38 +96,40 @@ class ReadLacking(Read, frozen=True):
 
 
 class ReadRows(Read, frozen=True):
-    """Read any number of tasks; answer RowsRead, which omits tasks that do not exist."""
+    """Read any number of tasks; yields RowsRead, which omits tasks that do not exist."""
 
     ids: list[bytes]
 
 
 class ReadIds(Read, frozen=True):
-    """Read the ids of all tasks above `after`, about 20,000 at a time; answer IdsRead."""
+    """Read all task IDs above `after`, about 20,000 at a time; yields IdsRead."""
 
     after: bytes
 
 
 class ReadStates(Read, frozen=True):
-    """Read the states of any number of tasks; answer StatesRead, which omits tasks that do not exist."""
+    """Read the states of any number of tasks; yields StatesRead, which omits tasks that do not exist."""
 
     ids: list[bytes]
 
 
 class ReadEntries(Read, frozen=True):
-    """Count the entries of an array that have a row; answer EntriesRead."""
+    """Count an array's materialized tasks by state; yields ArrayTaskCountsRead."""
 
     array: bytes
 
 
 class ReadOld(Read, frozen=True):
-    """Read up to 5,000 ids, above `after`, of old tasks; answer IdsRead. A task is old if it ended before `before_utc`
-    (UTC), the version vector `old_commits` covers its last change, and it is not notable.
+    """Read up to 5,000 IDs above `after` of tasks that are past retention; yields IdsRead.
 
-    The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. A later pass
-    again finds the tasks that were kept.
+    A task qualifies if it finished before `before_utc`, the version vector `expired_commits` covers its last change,
+    and it has no retention mark.
 
-    An entry is omitted until its array, if the array exists, is old too. An array is omitted
-    while any of its entries has a row, so that a later pass finds the array.
+    The caller continues from the result's `after`, even if the result has no IDs. None ends the pass. Tasks that were
+    not purged are found again by a later pass.
+
+    An array task is omitted until its array, if it exists, also qualifies. An array is omitted while any of its tasks
+    has a row, so that a later pass finds the array.
     """
 
     before_utc: float
@@ -136,16 +138,19 @@ class ReadOld(Read, frozen=True):
 
 
 class ReadNotable(Read, frozen=True):
-    """Read some thousand tasks with this mark, newest first, below `before` (empty: no bound); answer NotableRead."""
+    """Read a few thousand tasks with this retention mark, newest first; yields RetainedRead.
+
+    Only IDs below `before` are read (empty: no bound).
+    """
 
     notability: int
     before: bytes
 
 
 class Reply(Effect, frozen=True):
-    """Answer a client's call with a value or an error.
+    """Respond to a client's call with a value or an error.
 
-    If the reply `promises` that something is stored, `durability` is "local", or "replicated" if a standby has a copy.
+    If `promises_durability` is set, `durability` is "local", or "replicated" if a standby has a replica.
     """
 
     call: int
@@ -155,19 +160,19 @@ class Reply(Effect, frozen=True):
 
 
 class Change(Struct, frozen=True, gc=False):
-    """A task has changed its state. A change to a final state includes the result, for waiting clients."""
+    """A task state change. A change to a final state includes the result, for waiting clients."""
 
     id: bytes
     state: TaskState
     at_utc: float
     attempt: int
-    worker: int  # node id, 0 for none
+    worker: int  # node ID, 0 for none
     report: bytes = b""  # the report of the attempt that decided the result
     reason: str = ""
-    commit_id: CommitId = CommitId(Term(0, 0, 0), 0)  # the commit that has made this change
+    commit_id: CommitId = CommitId(Term(0, 0, 0), 0)  # the commit that made this change
     name: str = ""  # the name that the user gave the task
     owner: str = ""
-    omitted_bytes: int = 0  # the size of a report that was left out to save memory. It is in the task's row.
+    omitted_bytes: int = 0  # the size of a report omitted to save memory; the report is in the task's row
     reason_code: ReasonCode = ""
     run_s: float | None = None  # in a final state: how long the deciding attempt ran, if it did
 
@@ -215,7 +220,7 @@ class AnnounceNode(Effect, frozen=True):
 
 
 class Begin(Struct, frozen=True, gc=False):
-    """One attempt to start now."""
+    """A request to launch one attempt."""
 
     key: AttemptKey
     spec: TaskSpec
@@ -228,26 +233,26 @@ class Start(Effect, frozen=True):
 
 
 class Terminate(Effect, frozen=True):
-    """Ask an attempt to end: TERM to its whole group."""
+    """Stop an attempt gracefully: send SIGTERM to its whole group."""
 
     key: AttemptKey
 
 
 class Kill(Effect, frozen=True):
-    """End an attempt: KILL to its whole group. The files of a command are still delivered."""
+    """Send SIGKILL to an attempt's whole group. A command's files are still delivered."""
 
     key: AttemptKey
 
 
 class EndDelivery(Effect, frozen=True):
-    """End a command as Kill does, and give up its files. `reason` completes the words "lost, because" for users."""
+    """Like Kill, but also abandon the command's files. `reason` is shown to users after "lost, because"."""
 
     key: AttemptKey
     reason: str
 
 
 class SendSignal(Effect, frozen=True):
-    """Send a signal to processes of a command. Unlike Terminate, this does not change the outcome of the attempt."""
+    """Send a signal to a command's processes. Unlike Terminate, this does not change the attempt's outcome."""
 
     key: AttemptKey
     number: int
@@ -255,27 +260,30 @@ class SendSignal(Effect, frozen=True):
 
 
 class TakeBack(Effect, frozen=True):
-    """End those of these calls that are still queued in a handler's process, with the outcome `preempted`."""
+    """Recall any of these calls that are still queued in a handler process. They finish as `preempted`."""
 
     keys: list[AttemptKey]
 
 
 class CacheArchives(Effect, frozen=True):
-    """Download these archives into the worker's cache, if that is possible."""
+    """Download these archives into the worker's cache (best effort)."""
 
     names: tuple[str, ...]
 
 
 class ConnectStream(Effect, frozen=True):
-    """Let the shim of a command connect to a stream."""
+    """Connect a command's shim to a stream."""
 
     key: AttemptKey
     stream: str
 
 
 class WriteJournal(Effect, frozen=True):
-    """Record what must survive a restart of the worker: started attempts, outcomes, acknowledgements, the term with its
-    leader's signature (`proof`), and the newest attempt that the worker has received."""
+    """Record the state that must survive a worker restart.
+
+    That is: launched attempts, outcomes, acknowledgments, the term with its leader's signature (`proof`), and the
+    newest attempt that the worker received.
+    """
 
     term: Term | None
     begun: list[AttemptKey]
@@ -286,19 +294,19 @@ class WriteJournal(Effect, frozen=True):
 
 
 class StartRun(Effect, frozen=True):
-    """Submit the tasks of a schedule as its owner; answer Submitted or RunLeftOut. Repeated until it is answered."""
+    """Submit a schedule's tasks as its owner; yields Submitted or RunNotStarted. Re-emitted until one arrives."""
 
     run: ScheduledRun
 
 
 class Forged(Effect, frozen=True):
-    """Record in the log and the audit log that a worker has reported `count` attempts that no leader assigned to it.
+    """Log and audit that a worker reported `count` attempts that no leader assigned to it.
 
-    `key` is one of these attempts. They have no other effect.
+    `key` is one of those attempts. They are otherwise ignored.
     """
 
     node_id: int
-    message: str  # the name of the message's class
+    message: str  # the message's class name
     key: AttemptKey
     count: int
 
@@ -319,7 +327,7 @@ class Follow(Effect, frozen=True):
 
 
 class Exit(Effect, frozen=True):
-    """End the process, because continuing would break a guarantee. Status 0 means an orderly stop."""
+    """Exit the process, because continuing would break a guarantee. Status 0 means a clean shutdown."""
 
     status: int
     reason: str

@@ -1,11 +1,11 @@
-"""Limits on the epochs that schedulers and workers accept. An epoch that is too high would use up the numbers."""
+"""Limits on the epochs that nodes accept, so that a bogus epoch cannot exhaust the range."""
 
 from __future__ import annotations
 
-# The greatest epoch that a node accepts if it knows no epoch: one change of leaders per second for 136 years.
+# The highest epoch accepted by a node that has seen none: one leader change per second for 136 years.
 EPOCH_MAX = 1 << 32
-EPOCH_JUMP_MAX = 1 << 20  # The largest accepted increase of the epoch. A greater jump is corruption or an attack.
-# The highest accepted epoch: half of what fits into a message, so that a greater term is always possible.
+EPOCH_JUMP_MAX = 1 << 20  # The largest accepted epoch increase. A larger jump means corruption or an attack.
+# The highest epoch ever accepted: half of what fits in a message, so that a greater term is always possible.
 EPOCH_TOP = 1 << 47
 
 

@@ -1,4 +1,4 @@
-"""The events: everything that a Node receives. The shell creates them, and the core decides what follows."""
+"""Events: the inputs to a Node. The shell creates them, and the core decides how to react."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Event(Struct, frozen=True):
     """Something that happened outside the core."""
 
 
-# -- The disk ----------------------------------------------------------------------------------------------------------
+# -- Storage -----------------------------------------------------------------------------------------------------------
 
 
 class Loaded(Event, frozen=True):
-    """A scheduler's database was opened at start-up.
+    """A scheduler's database was opened at startup.
 
     Attributes:
         term: The greatest term that the scheduler has seen.
@@ -33,7 +33,7 @@ class Loaded(Event, frozen=True):
         is_empty: The scheduler was never in sync with a leader, or was restored from a backup and has not known a
             leader since.
         has_unreplicated: The database may have unreplicated rows, which `version_vector` does not cover.
-        newest_id: The greatest id of a task. Entries of arrays are not considered (see tasks/arrays.py).
+        newest_id: The greatest task ID, excluding array tasks (see tasks/arrays.py).
     """
 
     term: msg.Term | None
@@ -46,67 +46,67 @@ class Loaded(Event, frozen=True):
 
 
 class ReadDone(Event, frozen=True):
-    """The answer to the Read effect with the same `call` number."""
+    """The result of the Read effect with the same `call` number."""
 
     call: int
 
 
 class Reloaded(ReadDone, frozen=True):
-    """The answer to ReadAll."""
+    """The result of ReadAll."""
 
     loaded: Loaded
 
 
 class BacklogRead(ReadDone, frozen=True):
-    """The answer to ReadBacklog: unfinished tasks. The next read continues at `after`; None means the end."""
+    """The result of ReadBacklog: unfinished tasks. The next read continues at `after`; None means the end."""
 
     backlog: Backlog
     after: bytes | None = None
 
 
 class RowsRead(ReadDone, frozen=True):
-    """The answer to ReadLacking or ReadRows: durable rows. The next read continues at `after`; None means the end."""
+    """The result of ReadMissingRows or ReadRows: durable rows. The next read continues at `after` (None: done)."""
 
     rows: list[msg.TaskRow]
     after: bytes | None = None
 
 
 class IdsRead(ReadDone, frozen=True):
-    """The answer to ReadIds or ReadOld: ascending ids. The next read continues at `after`; None means the end."""
+    """The result of ReadIds or ReadExpired: ascending IDs. The next read continues at `after` (None: done)."""
 
     ids: list[bytes]
     after: bytes | None = None
 
 
 class NotableRead(ReadDone, frozen=True):
-    """The answer to ReadNotable. The next read continues at `before`; None means the end."""
+    """The result of ReadRetained. The next read continues at `before`; None means the end."""
 
     rows: list[NotableRow]
     before: bytes | None = None
 
 
 class StatesRead(ReadDone, frozen=True):
-    """The answer to ReadStates: the state of each task that exists."""
+    """The result of ReadStates: the state of each task that exists."""
 
     states: dict[bytes, int]
 
 
 class EntriesRead(ReadDone, frozen=True):
-    """The answer to ReadEntries: the number of entries in each state, and the greatest entry number, if any."""
+    """The result of ReadArrayTaskCounts: the number of tasks in each state, and the highest index, if any."""
 
     counts: dict[int, int]
     last: int | None
 
 
 class ReadFailed(Event, frozen=True):
-    """A read of the database has failed."""
+    """A database read failed."""
 
     call: int
     reason: str
 
 
 class SpaceChanged(Event, frozen=True):
-    """A scheduler's disk has too little free space for new tasks (`is_low`), or enough again."""
+    """A scheduler's disk became too full for new tasks (`is_low`), or has enough free space again."""
 
     is_low: bool
 
@@ -125,11 +125,14 @@ class RunningAttempt(Struct, frozen=True):
 
 
 class JournalLoaded(Event, frozen=True):
-    """A worker's journal was read at start-up: the greatest term obeyed and its leader's signature, attempts that the
-    previous process left open, outcomes that no leader has acknowledged, and the newest attempt received.
+    """A worker's journal was read at startup.
 
-    `held` lists all attempts that the supervisor still has, including attempts that have ended meanwhile. Their
-    outcomes follow in Progressed. An open attempt that is not in `held` is dead."""
+    It holds the greatest term obeyed and its leader's signature, attempts that the previous process left open, outcomes
+    that no leader has acknowledged, and the newest attempt received.
+
+    `held` lists all attempts that the supervisor still has, including ones that finished in the meantime, whose
+    outcomes follow in Progressed. An open attempt that is not in `held` is dead.
+    """
 
     term: msg.Term | None
     interrupted: list[msg.AttemptKey]
@@ -162,7 +165,7 @@ class Fenced(Event, frozen=True):
 class LeaderSeen(Event, frozen=True):
     """The shared database has a new heartbeat from the leader of `term`.
 
-    `term` is None if the database does not answer. `is_copied` is whether the database writes to two disks.
+    `term` is None if the database is not responding. `is_replicated` is whether the database writes to two disks.
     """
 
     term: msg.Term | None
@@ -194,7 +197,7 @@ class Received(Event, frozen=True):
 
 
 class VersionRefused(Event, frozen=True):
-    """A node of our cluster has another version of the protocol, and has sent its VersionRefusal.
+    """A node in this cluster uses a different protocol version and sent a VersionRefusal.
 
     `node_id` and `is_scheduler` come from the node's certificate. `is_newer` compares its version with ours.
     """
@@ -208,14 +211,14 @@ class VersionRefused(Event, frozen=True):
 
 
 class Collided(Event, frozen=True):
-    """Another live node has our node id. That node has a different store, or (`is_copy`) a copy of our store."""
+    """Another live node has our node ID. It has either a different store or (`is_clone`) a clone of ours."""
 
     name: str
     address: str
     is_copy: bool = False
 
     def text(self, node_id: int) -> str:
-        """The error message for the operator of this node."""
+        """Return the error message for this node's operator."""
         if self.is_copy:
             return (
                 f"a copy of this node's disk is already running, as {self.name} at {self.address}: "
@@ -228,7 +231,7 @@ class Collided(Event, frozen=True):
 
 
 class Progressed(Event, frozen=True):
-    """Attempts that the runners have started, and attempts that ended. `started` omits attempts that ended at once."""
+    """Runners started or finished these attempts. `started` omits attempts that finished immediately."""
 
     started: list[msg.AttemptStarted]
     ended: list[msg.AttemptEnded]
@@ -238,7 +241,7 @@ class Progressed(Event, frozen=True):
 
 
 class NewTask(Struct, frozen=True, gc=False):
-    """One task of a submission: the id, the spec and its msgpack."""
+    """One task of a submission: its ID, its spec, and the spec encoded as msgpack."""
 
     id: bytes
     spec: TaskSpec
@@ -246,11 +249,11 @@ class NewTask(Struct, frozen=True, gc=False):
 
 
 class Submitted(Event, frozen=True):
-    """A client submits tasks: all are accepted or none. Answered by Reply(call, ids that were accepted earlier).
+    """A client submitted tasks, to be accepted atomically. The Reply lists the IDs that were already accepted earlier.
 
-    A long list comes in parts with the same `list_id`. `rest` is the demand of the remaining parts: the leader checks
-    the whole list with its first part, and then reserves capacity for the rest. `run` is set if the tasks are a run of
-    a schedule. For `may_use_reserve`, see shares.py.
+    A long list arrives in parts with the same `list_id`. `remaining_demand` covers the remaining parts: the leader
+    checks the whole list along with its first part, then reserves capacity for the rest. `run` is set if the tasks are
+    a scheduled run. For `may_use_reserve`, see shares.py.
     """
 
     call: int
@@ -262,14 +265,15 @@ class Submitted(Event, frozen=True):
 
 
 class ListEnded(Event, frozen=True):
-    """No more parts of a list will come, because all were sent or because its request has failed."""
+    """No more parts of a list will arrive, because all were sent or its request failed."""
 
     list_id: int
 
 
 class RunLeftOut(Event, frozen=True):
-    """A run of a schedule does not start: the previous run has not ended ("skipped"), or its tasks are invalid
-    ("failed")."""
+    """A scheduled run did not start: the previous run is unfinished ("skipped"), or its tasks are invalid
+    ("failed").
+    """
 
     run: ScheduledRun
     kind: Literal["skipped", "failed"]
@@ -277,23 +281,23 @@ class RunLeftOut(Event, frozen=True):
 
 
 class CancelRequested(Event, frozen=True):
-    """A client asks to cancel these tasks. Unknown and finished tasks are ignored.
+    """A client requested that these tasks be cancelled. Unknown and finished tasks are ignored.
 
-    `is_by_id`: the client has named each task. Only such a request, for tasks that were all cancelled before, gives up
-    the files that the tasks are returning.
+    `is_by_id`: the client listed each task explicitly. Only such a request, for tasks that were all already cancelled,
+    abandons their result uploads.
     """
 
     call: int
     ids: list[bytes]
     is_by_id: bool = True
-    user: str = ""  # who asks
+    user: str = ""  # the requesting user
 
 
 class RequeueRequested(Event, frozen=True):
-    """A client asks to end these attempts, so that their tasks run again.
+    """A client requested that these attempts be stopped and their tasks requeued.
 
-    The reply has the ids of the tasks for which a worker was asked. Nothing is stored, so a change of leaders can
-    lose the request.
+    The reply lists the IDs of the tasks for which a request was sent to a worker. Nothing is persisted, so a leader
+    change can lose the request.
     """
 
     call: int
@@ -301,7 +305,7 @@ class RequeueRequested(Event, frozen=True):
 
 
 class SignalRequested(Event, frozen=True):
-    """A client asks to send a signal to these attempts. The reply is that of RequeueRequested."""
+    """A client requested that a signal be sent to these attempts. The reply is as for RequeueRequested."""
 
     call: int
     keys: list[msg.AttemptKey]
@@ -310,7 +314,7 @@ class SignalRequested(Event, frozen=True):
 
 
 class EnterRequested(Event, frozen=True):
-    """A client asks for a stream into this attempt. The reply is that of RequeueRequested."""
+    """A client requested a stream to this attempt. The reply is as for RequeueRequested."""
 
     call: int
     key: msg.AttemptKey
@@ -337,7 +341,7 @@ class DrainRequested(Event, frozen=True):
 
 
 class CopiesAwaited(Event, frozen=True):
-    """A client is about to get results. The reply comes when each standby that is in sync has all commits so far."""
+    """A client is about to receive results. The reply is sent once every in-sync standby has all commits so far."""
 
     call: int
 
@@ -359,14 +363,14 @@ class SettingsChanged(Event, frozen=True):
 
 
 class KeysChanged(Event, frozen=True):
-    """The cluster key is being replaced. Signer describes these secrets."""
+    """The cluster key is being rotated. See Signer for the meaning of these secrets."""
 
     secrets: tuple[bytes, ...]
     replaced: tuple[bytes, ...] = ()
 
 
 class OfferChanged(Event, frozen=True):
-    """This worker's offer has changed. With `ends_running`, its running tasks are stopped and run elsewhere."""
+    """This worker's offer changed. With `stops_running`, its running tasks are stopped and run elsewhere."""
 
     offer: msg.Offer
     ends_running: bool = False
@@ -385,13 +389,13 @@ class UsageMeasured(Event, frozen=True):
 
 
 class ClockRead(Event, frozen=True):
-    """The offset from the monotonic `now` to UTC. Posted at start-up and whenever the clock was set."""
+    """The offset from the monotonic `now` to UTC. Posted at startup and whenever the clock is set."""
 
     utc_offset_s: float
 
 
 class SuspendMeasured(Event, frozen=True):
-    """For how long the machine has been suspended since its boot. Posted at start-up, and first after each pause."""
+    """The machine's total suspend time since boot. Posted at startup, and as the first event after each pause."""
 
     total_s: float
 
@@ -412,15 +416,15 @@ class Stalled(Event, frozen=True):
 
 
 class Ticked(Event, frozen=True):
-    """A deadline may have come."""
+    """A timer fired, so a deadline may be due."""
 
 
 class StopRequested(Event, frozen=True):
-    """Stop in an orderly way, and return the attempts that have not started.
+    """Shut down gracefully, and requeue the attempts that have not started.
 
-    Commands get TERM, and KILL after `grace_s`; their files are waited for. All other tasks may finish within
-    `grace_s`, and are then interrupted.
-    With `keeps_tasks` the node restarts at once, and commands keep running meanwhile.
+    Commands get SIGTERM, then SIGKILL after `grace_s`, and the node waits for their files. All other tasks have
+    `grace_s` to finish and are then interrupted. With `keeps_tasks`, the node is about to restart, and commands keep
+    running in the meantime.
     """
 
     grace_s: float
@@ -428,7 +432,8 @@ class StopRequested(Event, frozen=True):
 
 
 class StopHurried(Event, frozen=True):
-    """After StopRequested: wait neither for the rest of the grace period nor for files. For `reason`, see
-    EndDelivery."""
+    """After StopRequested: skip the rest of the grace period and do not wait for files. For `reason`, see
+    AbortDelivery.
+    """
 
     reason: str

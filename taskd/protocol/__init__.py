@@ -1,1 +1,1 @@
-"""The protocol between nodes: messages, frames, and the session of one connection. Pure: no I/O, no clock."""
+"""The inter-node protocol: messages, frames and per-connection sessions. Pure: no I/O, no clock."""

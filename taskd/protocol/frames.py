@@ -1,4 +1,4 @@
-"""Frames on the wire: four bytes of length, big-endian, then one message as msgpack. Pure."""
+"""Wire framing: a four-byte big-endian length, followed by one msgpack message."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Any)
 
 
 def encode(message: Message | VersionRefusal) -> bytes:
-    """The frame of a message. Raises ProtocolError if it is larger than the other side accepts."""
+    """Encode a message as a frame. Raises ProtocolError if it is larger than the peer accepts."""
     buffer = bytearray(_HEAD_BYTES)
     _encoder.encode_into(message, buffer, _HEAD_BYTES)
     size = len(buffer) - _HEAD_BYTES
@@ -27,7 +27,7 @@ def encode(message: Message | VersionRefusal) -> bytes:
 
 
 def split_frame(data: bytes, bytes_max: int) -> tuple[bytes, bytes] | None:
-    """The body of the first frame, and the data after it. None while that frame is incomplete. Raises ProtocolError."""
+    """Return (first frame's body, remaining data), or None if that frame is incomplete. Raises ProtocolError."""
     if len(data) < _HEAD_BYTES:
         return None
     size = int.from_bytes(data[:_HEAD_BYTES], "big")
@@ -40,7 +40,7 @@ def split_frame(data: bytes, bytes_max: int) -> tuple[bytes, bytes] | None:
 
 
 class FrameReader:
-    """Takes bytes in pieces of any size and returns the messages that are complete."""
+    """Incrementally decodes messages from chunks of any size."""
 
     def __init__(self, first_bytes_max: int = FRAME_BYTES_MAX) -> None:
         """`first_bytes_max` limits the first frame, whose sender is not known yet."""
@@ -49,7 +49,7 @@ class FrameReader:
         self._needed = _HEAD_BYTES  # nothing is parsed until the buffer has this many bytes
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Message]:
-        """The messages that this data completes. Raises ProtocolError if it is not a valid frame."""
+        """Buffer `data` and return any complete messages. Raises ProtocolError for an invalid frame."""
         buffer = self._buffer
         buffer += data
         if len(buffer) < self._needed:

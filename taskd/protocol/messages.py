@@ -1,8 +1,8 @@
-"""Every message between nodes, each a tagged Struct, and the roles that may send it.
+"""Defines every inter-node message as a tagged Struct, along with the roles that may send it.
 
 Messages are encoded as msgpack arrays `[tag, field, ...]`. Schemas are closed: an unknown tag, a missing or extra
-field, or a wrong type closes the connection. Task ids are 16 bytes (UUIDv7), times are UTC seconds since 1970, sizes
-are bytes. TaskSpec, Record, Outcome and Report (core/tasks/spec.py) are nested in messages as msgpack.
+field, or a wrong type closes the connection. Task IDs are 16 bytes (UUIDv7), times are UTC seconds since 1970, and
+sizes are in bytes. TaskSpec, Record, Outcome and Report (core/tasks/spec.py) are nested in messages as msgpack.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from taskd.util.formats.limits import (
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 25  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 25  # Nodes with a different version are rejected: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -45,11 +45,11 @@ Name = Annotated[str, Meta(max_length=255)]
 # No control characters, line breaks, or marks that change the direction of text. This is not str.isprintable, which
 # depends on the version of Python: all nodes must agree.
 _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]*\Z"
-# PrintableName is for names that enter the cluster. Stored rows use Name, because one old row must not stop replication
-# for ever.
+# PrintableName is for names entering the cluster. Stored rows use Name, because one old row must not block replication
+# forever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 MetricName = Annotated[str, Meta(max_length=METRIC_NAME_CHARS_MAX, pattern=_PRINTABLE)]
-# What a command has printed last, with its epoch and its step. A value can be NaN or infinite.
+# The latest metrics that a command printed, plus its epoch and step. A value can be NaN or infinite.
 NewestMetrics = Annotated[dict[MetricName, float], Meta(max_length=METRICS_MAX + 2)]
 TEXT_CHARS_MAX = 4096
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
@@ -59,28 +59,28 @@ SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt,
 Role = Literal["scheduler", "worker"]
 DeviceNames = Annotated[dict[PrintableName, tuple[Name, ...]], Meta(max_length=1000)]  # by resource, such as "gpus"
 
-CHUNK_BYTES_MAX = 1 << 20  # Size of one part of a relayed body: small enough that heartbeats fit between two parts.
+CHUNK_BYTES_MAX = 1 << 20  # One chunk of a relayed body: small enough that heartbeats fit between chunks.
 SCHEDULER_HINTS_MAX = 32
-# Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
-# than 50 ms. The list in Register must be complete, because a missing attempt counts as lost. With this bound it fits
-# into one message, so the leader need not remember unfinished lists.
+# Attempts on one worker (running or waiting), and per list in its messages. An event loop handles this many in less
+# than 50 ms. The list in Register must be complete, because a missing attempt counts as lost. With this limit it fits
+# in one message, so the leader need not track partial lists.
 ATTEMPTS_MAX = 2000
-HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
+HANDLERS_MAX = 4096  # Handlers per worker offer.
 GPU_OWNERS_MAX = 8
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 IDLE_S_MAX = 60  # An attempt is stalled once the `idle_s` of its progress reaches this.
 COPY_TEXT_CHARS_MAX = 700
-PACKS_MAX = 40  # In one copy of a directory.
-# Compressed size of an archive inside a report: no more than its file would take on a disk.
+PACKS_MAX = 40  # Per snapshot.
+# The compressed size of an archive inlined in a report: no more than its file would take on disk.
 COMPRESSED_BYTES_MAX = 4096
 NODE_PROBLEMS_MAX = 20
 METADATA_BYTES_MAX = 256 << 10
-ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed answer that may be sent before the caller has read them.
+ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed response that may be sent before the caller has read them.
 
 
 class Part(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A value inside messages."""
+    """The base class of values nested in messages."""
 
 
 class Message(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False, tag=str.lower):
@@ -91,7 +91,7 @@ class Message(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
 
 
 def id_text(task_id: bytes) -> str:
-    """A task id as users see it: a UUID."""
+    """Format a task ID as a UUID string."""
     digits = task_id.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
@@ -102,7 +102,7 @@ def is_printable(name: str) -> bool:
 
 
 class Term(Part, frozen=True):
-    """The period of one leader. A higher epoch ranks higher, then a lower node id. `boot` makes the term unique."""
+    """One leader's term. Terms rank by higher epoch, then lower node ID. `boot` makes the term unique."""
 
     epoch: Epoch
     node_id: Unsigned
@@ -114,7 +114,7 @@ class Term(Part, frozen=True):
 
 
 class AttemptKey(Part, frozen=True):
-    """Identifies one attempt of one task, for ever. `lsn` counts the commits of its term.
+    """Permanently identifies one attempt of one task. `lsn` counts the commits of its term.
 
     `signature` proves that the leader of this term assigned the attempt (scheduler/signing.py). Only schedulers and the
     attempt's worker know the signature. It is not part of the fencing token, and neither tasks nor the API see it.
@@ -133,12 +133,12 @@ class AttemptKey(Part, frozen=True):
 
     @property
     def commit_id(self) -> CommitId:
-        """The commit that made this attempt."""
+        """The commit that created this attempt."""
         return CommitId(self.term, self.lsn)
 
     @property
     def task_text(self) -> str:
-        """The task id as users see it."""
+        """The task ID as a UUID string."""
         return id_text(self.task_id)
 
     @property
@@ -152,7 +152,7 @@ class AttemptKey(Part, frozen=True):
 
 
 class CommitId(Part, frozen=True):
-    """Identifies one commit of one leader: number `lsn` of its term. A row has the commit id of its last change."""
+    """Identifies one leader's commit: number `lsn` of its term. A row carries the commit ID of its last change."""
 
     term: Term
     lsn: Unsigned
@@ -163,7 +163,7 @@ class CommitId(Part, frozen=True):
 
 
 class TaskRow(Part, frozen=True):
-    """A task as it is stored and streamed. The plain columns are for lists; `spec` and `record` hold everything."""
+    """A task as stored and replicated. The scalar columns are for listings; `spec` and `record` hold everything."""
 
     id: TaskId
     state: Annotated[int, Meta(ge=0, le=255)]
@@ -175,16 +175,16 @@ class TaskRow(Part, frozen=True):
     submitted_s: float
     changed_s: float
     finished_s: float  # 0 while the task has not finished
-    # The commit id of this row's last change.
+    # The commit ID of this row's last change.
     epoch: Epoch
     node_id: Unsigned
     boot: Unsigned
     lsn: Unsigned
     spec: bytes  # msgpack of a TaskSpec
     record: bytes  # msgpack of a Record
-    retried_as: bytes = b""  # id of the newest task that a user started as a retry of this one
+    retried_as: bytes = b""  # the ID of this task's newest manual retry
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
-    notability: Annotated[int, Meta(ge=0, le=2)] = 0  # Above 0, the task is not purged: see core/tasks/history.py.
+    notability: Annotated[int, Meta(ge=0, le=2)] = 0  # The retention mark: see core/tasks/history.py.
 
     @property
     def commit_id(self) -> CommitId:
@@ -192,23 +192,25 @@ class TaskRow(Part, frozen=True):
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
     def at(self, commit_id: CommitId) -> TaskRow:
-        """The same row, changed by another commit."""
+        """Return a copy of this row with a different commit ID."""
         term = commit_id.term
         return structs.replace(self, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=commit_id.lsn)
 
 
 class NodeRow(Part, frozen=True):
-    """What the cluster remembers of a node across restarts: as JSON, the value of a MetadataRow of the kind "node". A
-    row without roles means that the node was forgotten at `seen_utc`."""
+    """The persistent state of a node, stored as the JSON value of a MetadataRow of kind "node".
+
+    A row without roles means that the node was forgotten at `seen_utc`.
+    """
 
     node_id: Unsigned
     name: Name
     roles: tuple[Role, ...]
     drain_reason: Text | None  # None: not drained
     seen_utc: float
-    has_stopped: bool = False  # the node is disconnected because it was stopped on purpose
+    has_stopped: bool = False  # the node is disconnected because it was shut down deliberately
     excused_until_utc: Moment = 0.0  # from the node's last offer
-    version_vector: tuple[CommitId, ...] = ()  # of a scheduler: it has at least these commits
+    version_vector: tuple[CommitId, ...] = ()  # for a scheduler: it has at least these commits
 
 
 decode_node = json.Decoder(NodeRow).decode
@@ -220,14 +222,14 @@ MetadataKey = tuple[MetadataKind, str, str]  # kind, owner and name
 class MetadataRow(Part, frozen=True):
     """A queue, a schedule, a node, or a watermark (kind "mark").
 
-    Of two versions of a watermark, the greater number wins; of any other row, the greater commit id. In a commit, a row
+    Of two versions of a watermark, the greater number wins; of any other row, the greater commit ID. In a commit, a row
     with an infinite number is a removal. Removals are not stored.
     """
 
     kind: MetadataKind
     owner: Name  # empty: the cluster
     name: Name
-    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; a watermark has a format of its own
+    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; watermarks use their own format
     number: float
     changed_s: float
     commit_id: CommitId  # of the last change
@@ -240,11 +242,11 @@ class MetadataRow(Part, frozen=True):
 
     @property
     def is_removal(self) -> bool:
-        """Whether this row stands for the deletion of its key, which an infinite `number` marks."""
+        """Whether this row represents the deletion of its key, which is marked by an infinite `number`."""
         return self.number == inf
 
     def removal(self) -> MetadataRow:
-        """What a commit contains to remove this row."""
+        """Return the row to commit in order to remove this one."""
         return structs.replace(self, value=b"", number=inf)
 
     def apply_to(self, rows: dict[MetadataKey, MetadataRow]) -> None:
@@ -267,7 +269,7 @@ class NodeInfo(Part, frozen=True):
 
 
 class HandlerBackoff(Part, frozen=True):
-    """The waits between attempts that a handler declares: see Backoff in core/tasks/spec.py."""
+    """A handler's declared retry backoff: see Backoff in core/tasks/spec.py."""
 
     initial_s: Annotated[float, Meta(ge=0, le=1e9)]
     factor: Annotated[float, Meta(ge=1, le=100)]
@@ -294,7 +296,7 @@ class HandlerInfo(Part, frozen=True):
 class ServiceInfo(Part, frozen=True):
     """An instance of a service. Its worker accepts calls of `types` only while `state` is "up".
 
-    `max_concurrent` (0: no limit) caps the open calls of all its types together. `timeout_s` (0: none) and `retries`
+    `max_concurrent` (0: no limit) limits in-flight calls across all its types. `timeout_s` (0: none) and `retries`
     apply to tasks that do not set their own. `url` is for display, and has no secrets.
     """
 
@@ -307,34 +309,35 @@ class ServiceInfo(Part, frozen=True):
     url: PrintableName = ""
 
 
-# The cause of `Offer.closed`, for programs. A worker that is closed by "disk" still takes the tasks of `taskd exec`.
+# The machine-readable form of `Offer.unavailable_reason`. With "disk", the worker still accepts `taskd exec` tasks.
 ClosedBy = Literal["", "pause", "fault", "disk", "hours", "restart"]
 
 
 class Offer(Part, frozen=True):
-    """What a worker can run. Amounts are in thousandths: 1500 `cpus` are one and a half. Memory is in bytes x 1000."""
+    """What a worker can run. Amounts are in milli-units: 1500 `cpus` is 1.5 CPUs, and memory is in bytes x 1000."""
 
     slots: Annotated[int, Meta(ge=0, le=1_000_000)]
     capacity: Annotated[dict[PrintableName, Unsigned], Meta(max_length=1000)]
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
     types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # only built-in types
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=HANDLERS_MAX)] = ()
-    # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
+    # Why the worker is not accepting tasks, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.
     closed: Text = ""
     withheld_gpus: Unsigned = 0  # GPUs that no task can use now, and that are therefore not in `capacity`.
-    # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
+    # If the worker stops now, its absence is not a problem until this time, because it is paused or outside its hours.
     excused_until_utc: Moment = 0.0
     closed_by: ClosedBy = ""
-    task_user: Name = ""  # the user of handlers, and of commands unless they run as lent users or as their submitters
+    # The user that handlers run as, and commands unless they run as leased users or as their submitters.
+    task_user: Name = ""
     withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
-    draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks have, and that are withheld when they end.
-    devices: DeviceNames = {}  # The devices that new tasks can get. Withheld GPUs are not listed.
+    draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks hold, and that are excluded once those finish.
+    devices: DeviceNames = {}  # The devices available to new tasks. Excluded GPUs are not listed.
     # Configured, registered and draining services. No type belongs to two that are not draining.
     services: Annotated[tuple[ServiceInfo, ...], Meta(max_length=3 * SERVICES_MAX)] = ()
 
     def services_by_type(self) -> dict[str, ServiceInfo]:
-        """The service of each type that can be called now."""
+        """Return the service that can currently be called for each type."""
         return {type: service for service in self.services if service.state == "up" for type in service.types}
 
     @property
@@ -344,7 +347,7 @@ class Offer(Part, frozen=True):
 
     @property
     def full_capacity(self) -> dict[str, int]:
-        """The capacity when no GPU is withheld."""
+        """The capacity, including excluded GPUs."""
         if not self.withheld_gpus:
             return self.capacity
         return {**self.capacity, "gpus": self.capacity.get("gpus", 0) + self.withheld_gpus}
@@ -354,16 +357,15 @@ NOTHING_OFFERED = Offer(0, {}, {}, ())
 
 
 class GpuUsage(Part, frozen=True):
-    """One GPU of a worker. `name` is its name in CUDA_VISIBLE_DEVICES. Values that the driver lacks are None or
-    empty."""
+    """One of a worker's GPUs. `name` is as in CUDA_VISIBLE_DEVICES. Values the driver omits are None or empty."""
 
     name: PrintableName
     model: PrintableName
     memory_bytes: Unsigned | None
     memory_used_bytes: Unsigned | None
     load: Fraction | None
-    is_used_outside: bool  # a program that taskd did not start uses this GPU
-    owners: Annotated[tuple[Name, ...], Meta(max_length=GPU_OWNERS_MAX)] = ()  # of the tasks that have it
+    is_used_outside: bool  # a process not started by taskd is using this GPU
+    owners: Annotated[tuple[Name, ...], Meta(max_length=GPU_OWNERS_MAX)] = ()  # of the tasks that hold it
 
 
 class Assignment(Part, frozen=True):
@@ -373,29 +375,30 @@ class Assignment(Part, frozen=True):
     spec: bytes
 
 
-# What a worker does for an attempt while no code of the task runs. Empty: the task's own code runs. `blocked`: it has
-# started, but its shim is silent, so neither its output nor its end can arrive.
+# What a worker is doing for an attempt while the task's code is not running. Empty: the task's code is running.
+# `blocked`: it has started, but its shim is not responding, so neither its output nor its exit can be reported.
 Phase = Literal["", "getting_files", "unpacking", "installing", "starting", "blocked", "sending_results"]
 
 
 class AttemptProgress(Part, frozen=True):
-    """How far an attempt has come: the fraction that is done, if known, and a short text.
+    """An attempt's progress: the completed fraction, if known, and a short status text.
 
-    Without a phase, the task has reported both. In a phase they are the worker's, such as "installs 41 packages".
+    Without a phase, both come from the task. During a phase they come from the worker, for example while it installs
+    packages.
     """
 
     fraction: Annotated[float, Meta(ge=0, le=1)] | None
     text: Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)] = ""
     phase: Phase = ""
-    activity: Unsigned = 0  # grows while the phase makes progress. It has no unit.
-    is_store_full: bool = False  # The results wait for room in the leader's file store.
-    idle_s: Unsigned = 0  # for how long the phase has made no progress; set by worker/state/idle_time.py
+    activity: Unsigned = 0  # a unitless counter that grows while the phase makes progress
+    is_store_full: bool = False  # The results are waiting for space in the leader's file store.
+    idle_s: Unsigned = 0  # how long the phase has gone without progress; set by worker/state/idle_time.py
     metrics: NewestMetrics = {}
-    # The results that the leader's store is receiving. The name grants access to them, so it must not go into `text`.
+    # The result archive being uploaded to the leader. The name grants access to it, so it must not appear in `text`.
     archive: OptionalArchiveName = ""
 
     def bounded(self) -> AttemptProgress:
-        """The same progress within the protocol's limits: the fraction from 0 to 1, and the text one short line."""
+        """Return a copy clamped to the protocol's limits: a fraction from 0 to 1, and one short line of text."""
         fraction = None if self.fraction is None else min(1.0, max(0.0, self.fraction))
         return structs.replace(self, fraction=fraction, text=one_line(self.text, PROGRESS_CHARS_MAX))
 
@@ -406,33 +409,33 @@ class AttemptProgress(Part, frozen=True):
 
     @property
     def is_delivery(self) -> bool:
-        """Whether the command has ended, and its files are on their way."""
+        """Whether the command has exited and its results are being uploaded."""
         return self.phase == "sending_results"
 
     @property
     def line(self) -> str:
-        """The progress as users see it: "40% epoch 3"."""
+        """The progress as shown to users, such as "40% epoch 3"."""
         return self.text if self.fraction is None else f"{self.fraction:.0%} {self.text}".rstrip()
 
 
-NO_PROGRESS = AttemptProgress(None)  # The task's code runs, and has reported nothing.
+NO_PROGRESS = AttemptProgress(None)  # The task's code is running and has reported nothing.
 
 
 class CheckpointCopy(Part, frozen=True):
-    """The directory of a task with `resume` at one instant, in the file store: see files/copies/index.py."""
+    """A snapshot of a `resume` task's directory, kept in the file store. See files/copies/index.py."""
 
-    number: Unsigned  # grows within the attempt
+    number: Unsigned  # increases within the attempt
     index: ArchiveName
     packs: Annotated[tuple[ArchiveName, ...], Meta(max_length=PACKS_MAX)]
     output: ArchiveName  # a CopiedOutput
     size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]  # of the index and the packs
     taken_utc: Moment
-    ran_s: Moment  # for how long the command had run by then
-    is_final: bool  # The command had ended.
+    ran_s: Moment  # how long the command had run by then
+    is_final: bool  # The command had exited.
 
     @property
     def archives(self) -> tuple[str, ...]:
-        """All that is needed to restore the directory."""
+        """The archives needed to restore the directory."""
         return self.index, *self.packs
 
 
@@ -440,45 +443,45 @@ OriginKind = Literal["beginning", "directory", "copy"]
 
 
 class AttemptOrigin(Part, frozen=True):
-    """What the command of an attempt with `resume` has started from."""
+    """What an attempt of a `resume` task started from."""
 
     kind: OriginKind
-    index: Annotated[str, Meta(max_length=64)]  # of the copy; empty for the other kinds
-    text: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)]  # the same for users
-    uncopied_s: Moment = 0.0  # for the directory of a lost attempt: how much more work it has than the newest copy
+    index: Annotated[str, Meta(max_length=64)]  # of the snapshot; empty for the other kinds
+    text: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)]  # a human-readable description
+    uncopied_s: Moment = 0.0  # for a lost attempt's directory: how much work it has beyond the newest snapshot
 
     def bounded(self) -> AttemptOrigin:
-        """The same origin, with its text cut to one line of the length that the protocol allows."""
+        """Return a copy with `text` truncated to one line within the protocol's limit."""
         return structs.replace(self, text=one_line(self.text, COPY_TEXT_CHARS_MAX))
 
 
 class CopyStatus(Part, frozen=True):
-    """How the copying of an attempt's directory stands. It is first reported when the command starts."""
+    """The state of an attempt's snapshots. It is first reported when the command starts."""
 
     origin: AttemptOrigin
     newest: CheckpointCopy | None = None
-    problem: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)] = ""  # why the next copy is long overdue
+    problem: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)] = ""  # why the next snapshot is long overdue
 
     def bounded(self) -> CopyStatus:
-        """The same status, with `problem` cut to one line of the length that the protocol allows."""
+        """Return a copy with `problem` truncated to one line within the protocol's limit."""
         return structs.replace(self, problem=one_line(self.problem, COPY_TEXT_CHARS_MAX))
 
 
 class AttemptStarted(Part, frozen=True):
-    """A worker started an attempt. Sent again when its progress, its copies or its memory change."""
+    """A worker started an attempt. Sent again when its progress, snapshots or memory usage change."""
 
     key: AttemptKey
-    started_utc: Moment  # 0 while the worker has no process for it, for example while it gets its files
+    started_utc: Moment  # 0 while the worker has no process for it, for example while downloading its files
     progress: AttemptProgress | None = None
     copies: CopyStatus | None = None  # None: nothing new
-    memory_bytes: Unsigned = 0  # its peak in the last minutes; 0 if it has always been small
+    memory_bytes: Unsigned = 0  # its peak in the last few minutes; 0 if it has always been small
 
 
 class AdoptableCommand(Part, frozen=True):
-    """A command that a worker has begun and has not signalled, so it can continue even if it was declared lost."""
+    """A command that a worker launched and has not signaled, so it can continue even if it was declared lost."""
 
     key: AttemptKey
-    ran_s: Moment | None  # its running time, without suspends; None if it has not started, or only uploads its results
+    ran_s: Moment | None  # its run time, excluding suspends; None if it has not started or is only uploading results
 
 
 class AttemptDevices(Part, frozen=True):
@@ -489,7 +492,7 @@ class AttemptDevices(Part, frozen=True):
 
 
 class AttemptEnded(Part, frozen=True):
-    """How an attempt ended. `outcome` is an Outcome, `report` the msgpack of a Report."""
+    """How an attempt finished. `outcome` is an Outcome, and `report` is a msgpack-encoded Report."""
 
     key: AttemptKey
     outcome: Annotated[int, Meta(ge=0, le=255)]
@@ -513,24 +516,24 @@ class Hello(Message, frozen=True):
 
 
 class Ping(Message, frozen=True):
-    """Asks for a Pong, and shows that the sender is alive. `sent_utc` is the sender's clock, UTC."""
+    """A heartbeat that requests a Pong. `sent_utc` is the sender's clock."""
 
     number: Unsigned
     sent_utc: Moment
 
 
 class Pong(Message, frozen=True):
-    """Answers the Ping with this number. `sent_utc` is the clock of the answering node, to estimate the difference."""
+    """The response to the Ping with this number. `sent_utc` is the responder's clock, for estimating the offset."""
 
     number: Unsigned
     sent_utc: Moment
 
 
 class Goodbye(Message, frozen=True):
-    """The sender is about to close the connection in an orderly way.
+    """The sender is about to close the connection cleanly.
 
-    `taken_by` is the name of another node that already uses the receiver's node id. `is_copy` means that this other
-    node also has the same store id, so one of the two runs from a copied disk.
+    `taken_by` is the name of another node that already uses the receiver's node ID. `is_clone` means that this other
+    node also has the same store ID, so one of the two runs from a cloned disk.
     """
 
     reason: Text
@@ -539,9 +542,11 @@ class Goodbye(Message, frozen=True):
 
 
 class Request(Message, frozen=True):
-    """An API request, relayed to the node that can answer it. `user` sent it to the sender's socket. The body follows
-    in parts until `last`. New tasks get ids from `first_id` on, so sending the request again, for example to the next
-    leader, does not create them twice."""
+    """An API request, relayed to the node that can serve it. `user` sent it to the sender's socket.
+
+    The body follows in parts until `last`. New tasks get IDs starting at `first_id`, so resending the request (for
+    example to the next leader) is idempotent.
+    """
 
     call: Unsigned
     user: PrintableName
@@ -551,7 +556,7 @@ class Request(Message, frozen=True):
     body: bytes
     last: bool
     first_id: Annotated[bytes, Meta(max_length=16)] = b""
-    token: Annotated[str, Meta(max_length=16)] = ""  # The id of the user's token, if the request came over HTTPS.
+    token: Annotated[str, Meta(max_length=16)] = ""  # The ID of the user's token, if the request came over HTTPS.
     has_worker_origin: bool = False  # treat the request as a worker's, even if the sender has the scheduler key
     # The type patterns to which the sender's settings restrict the user; None if they do not.
     type_patterns: Annotated[tuple[Name, ...], Meta(max_length=TYPE_PATTERNS_MAX)] | None = None
@@ -566,7 +571,7 @@ class RequestPart(Message, frozen=True):
 
 
 class Response(Message, frozen=True):
-    """The first part of the answer to a Request."""
+    """The first part of the response to a Request."""
 
     call: Unsigned
     status: Annotated[int, Meta(ge=100, le=599)]
@@ -584,16 +589,20 @@ class ResponsePart(Message, frozen=True):
 
 
 class Taken(Message, frozen=True):
-    """The caller has read `size_bytes` more of an answer, so that many more bytes may be sent. The answering node keeps
-    at most ANSWER_BYTES_AHEAD_MAX in transit, so a slow reader delays only its own answer."""
+    """Flow control: the caller read `size_bytes` more of a response, so that many more bytes may be sent.
+
+    The responding node keeps at most RESPONSE_WINDOW_BYTES in flight, so a slow reader delays only its own response.
+    """
 
     call: Unsigned
     size_bytes: Unsigned
 
 
 class Abandon(Message, frozen=True):
-    """The sender no longer wants the rest of a call that it made (`is_caller`), or cannot finish its answer. Each side
-    numbers its own calls, so the number alone does not identify the call."""
+    """The sender is abandoning a call that it made (`is_caller`), or cannot finish its response.
+
+    Each side numbers its own calls, so the number alone does not identify the call.
+    """
 
     call: Unsigned
     is_caller: bool
@@ -608,7 +617,7 @@ class Leading(Message, frozen=True):
     Sent to every scheduler, and by schedulers to every worker, when a connection opens and at each change.
 
     Attributes:
-        may_lead: The sender is a scheduler that would lead if it had the lowest id.
+        may_lead: The sender is a scheduler that would lead if it had the lowest ID.
         proof: The leader's signature of its term. Workers pass it on, and their report is ignored without it.
         files_port: The port of the sender's file server; 0 if it has none.
     """
@@ -620,10 +629,12 @@ class Leading(Message, frozen=True):
 
 
 class Problems(Message, frozen=True):
-    """All problems that the sender has found on its own machine. Sent to every scheduler at each change, and when a
-    connection opens if there is anything to say. They end with the connection.
+    """All problems that the sender has found on its own machine.
 
-    `fingerprint` identifies the sender's newest cluster key. An older key may have opened the connection.
+    Sent to every scheduler on each change, and when a connection opens if there is anything to report. The problems are
+    cleared when the connection closes.
+
+    `fingerprint` identifies the sender's newest cluster key. The connection may have been opened with an older key.
     """
 
     problems: Annotated[tuple[Problem, ...], Meta(max_length=NODE_PROBLEMS_MAX)]
@@ -650,16 +661,20 @@ class Schedulers(Message, frozen=True):
 
 
 class Claim(Message, frozen=True):
-    """The sender wants to lead under `term`, which it has already stored, and has the commits `version_vector`. The
-    answer is Pages with the rows that it lacks, or Denied."""
+    """The sender wants to lead under `term`, which it has already stored, and has the commits in `version_vector`.
+
+    The response is Pages with the rows that it is missing, or Denied.
+    """
 
     term: Term
     version_vector: tuple[CommitId, ...]
 
 
 class Denied(Message, frozen=True):
-    """A Claim is refused, or a leader is no longer obeyed, because a term at least as great is known. `greatest` is the
-    greatest known term, `leader` the term of the leader that the sender follows."""
+    """Rejects a Claim or a leader, because an equal or greater term is known.
+
+    `greatest` is the greatest known term, and `leader` is the term of the leader that the sender follows.
+    """
 
     term: Term
     greatest: Term | None
@@ -669,8 +684,8 @@ class Denied(Message, frozen=True):
 class Attach(Message, frozen=True):
     """A standby follows the leader of `term` from now on, and has the commits in `version_vector`.
 
-    `has_unreplicated` means that the standby also has unreplicated rows, which the leader may lack. The answer is
-    Wanted if the leader lacks any rows, then Pages, and then Replicate for every commit.
+    `has_unreplicated` means that the standby also has unreplicated rows, which the leader may be missing. The response
+    is Wanted if the leader is missing any rows, then Pages, and then Replicate for every commit.
     """
 
     term: Term
@@ -679,20 +694,20 @@ class Attach(Message, frozen=True):
 
 
 class Wanted(Message, frozen=True):
-    """The leader requests the standby's rows that `version_vector` does not cover. The answer is Pages."""
+    """The leader requests the standby's rows that `version_vector` does not cover. The response is Pages."""
 
     term: Term
     version_vector: tuple[CommitId, ...]
 
 
 class Page(Message, frozen=True):
-    """Rows that the receiver lacks, in answer to a Claim, Attach or Wanted of `term`.
+    """Rows that the receiver is missing, in response to a Claim, Attach or Wanted for `term`.
 
-    `version_vector` is the sender's at the start of its answer. Each page is answered by PageTaken before the next page
-    is sent.
+    `version_vector` is the sender's at the start of its response. Each page is acknowledged with PageTaken before the
+    next is sent.
 
-    `present`, unless None, lists all task ids that the sender has above `after` and up to `until` (empty: no limit).
-    Other tasks that the receiver has in this range were purged, if `version_vector` covers them.
+    `present`, unless None, lists all the sender's task IDs above `after` and up to `until` (empty: no limit). Any other
+    tasks that the receiver has in this range were purged, if `version_vector` covers them.
     """
 
     term: Term
@@ -736,7 +751,7 @@ class Replicated(Message, frozen=True):
 
 
 class HandOver(Message, frozen=True):
-    """The leader of `term` stopped deciding after its commit `lsn`. The receiver should claim at once."""
+    """The leader of `term` stopped deciding after its commit `lsn`. The receiver should claim immediately."""
 
     term: Term
     lsn: Unsigned
@@ -750,7 +765,7 @@ Attempts = Annotated[tuple[Item, ...], Meta(max_length=ATTEMPTS_MAX)]
 
 
 class Register(Message, frozen=True):
-    """A worker's first message to a leader, with its whole state: its offer, its waiting and running attempts (`held`),
+    """A worker's first message to a leader, with its full state: its offer, its waiting and running attempts (`held`),
     and the greatest term that it has obeyed, with that leader's signature (`proof`).
 
     Unacknowledged outcomes follow as Finished. `newest` is the last attempt that the worker received from any leader,
@@ -776,8 +791,10 @@ class Inventory(Message, frozen=True):
 
 
 class Started(Message, frozen=True):
-    """Attempts that started and are still running a moment later. Short attempts are only reported by Finished.
-    Attempts that report progress are sent again, in at most one message a second."""
+    """Attempts that started and are still running shortly afterward. Short attempts are reported only by Finished.
+
+    Attempts that report progress are sent again, in at most one message per second.
+    """
 
     attempts: Attempts[AttemptStarted]
 
@@ -801,8 +818,10 @@ class DevicesHeld(Message, frozen=True):
 
 
 class Usage(Message, frozen=True):
-    """The resource usage of a worker's whole machine, by all programs. It is only displayed: no decision depends on it.
-    Sent after Registered, at each large change, and every minute."""
+    """The resource usage of a worker's whole machine, across all processes. For display only.
+
+    Sent after Registered, on each large change, and every minute.
+    """
 
     cpus: Annotated[int, Meta(ge=0, le=1_000_000)]
     cpu_load: Fraction
@@ -829,13 +848,13 @@ class Run(Message, frozen=True):
 
 
 class Cancel(Message, frozen=True):
-    """End these attempts: TERM, a grace period, KILL. Each is answered by Finished.
+    """Stop these attempts: SIGTERM, a grace period, then SIGKILL. The worker responds with Finished for each.
 
-    With `is_repeated`, a user has cancelled these tasks a second time. That ends a long grace period, or a
-    delivery of files that has begun.
+    With `is_repeated`, a user cancelled these tasks a second time, which cuts short a long grace period or a result
+    upload in progress.
 
-    With `is_given_up`, the leader has closed these attempts already, and their tasks may still be wanted. The worker
-    reports them as preempted, because another leader may still have them open, and would take a signal for a failure.
+    With `is_abandoned`, the leader already closed these attempts, and their tasks may still need to run. The worker
+    reports them as preempted, because another leader may still have them open and would treat a signal as a failure.
     """
 
     term: Term
@@ -845,21 +864,21 @@ class Cancel(Message, frozen=True):
 
 
 class Recall(Message, frozen=True):
-    """Return these attempts if they have not started. Finished reports the returned attempts as preempted."""
+    """Give up these attempts if they have not started. Finished reports the recalled attempts as preempted."""
 
     term: Term
     keys: tuple[AttemptKey, ...]
 
 
 class Preempt(Message, frozen=True):
-    """End this attempt as Cancel does, but report it as preempted, so that its task runs again."""
+    """Stop this attempt as Cancel does, but report it as preempted, so that its task runs again."""
 
     term: Term
     key: AttemptKey
 
 
 class Signal(Message, frozen=True):
-    """Send a signal to processes of this attempt, if it is a running command. There is no answer."""
+    """Send a signal to this attempt's processes, if it is a running command. There is no response."""
 
     term: Term
     key: AttemptKey
@@ -868,7 +887,7 @@ class Signal(Message, frozen=True):
 
 
 class Enter(Message, frozen=True):
-    """Let the shim of this attempt connect to a stream, at which the owner of the task waits. There is no answer."""
+    """Connect this attempt's shim to a stream on which the task's owner is waiting. There is no response."""
 
     term: Term
     key: AttemptKey
@@ -876,14 +895,14 @@ class Enter(Message, frozen=True):
 
 
 class DownloadAhead(Message, frozen=True):
-    """The worker will probably get a task that needs these archives. There is no answer."""
+    """The worker will probably get a task that needs these archives. There is no response."""
 
     term: Term
     archives: Annotated[tuple[Name, ...], Meta(max_length=255)]
 
 
 class Acknowledged(Message, frozen=True):
-    """These outcomes are recorded. The worker may forget them."""
+    """These outcomes are recorded. The worker may discard them."""
 
     term: Term
     keys: tuple[AttemptKey, ...]
@@ -900,8 +919,8 @@ _NOW_AND_THEN = 500
 _OFTEN = 10_000
 _DATA = 50_000
 
-# Each rule has the roles that may send, the limit per second, and the kinds of messages. The limit for pings allows for
-# up to twenty heartbeats per second, and for a burst after a stall.
+# Each rule is (roles that may send, limit per second, message types). The limit for pings allows for up to twenty
+# heartbeats per second, and for a burst after a stall.
 _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_BOTH, _SELDOM, (Hello, Goodbye, Problems)),
     (_BOTH, _NOW_AND_THEN, (Ping, Pong, Leading)),
@@ -921,10 +940,12 @@ MAY_SEND = {kind: roles for roles, _, kinds in _RULES for kind in kinds}
 """Which role may send which message. Any other message closes the connection."""
 
 MESSAGES_PER_S_MAX = {kind: per_s for _, per_s, kinds in _RULES for kind in kinds}
-"""Messages of one kind that a peer may send per second. More of them end its connection."""
+"""The per-second rate limit for each message type. A peer that exceeds it is disconnected."""
 
 Any: object = Union[tuple(MAY_SEND)]  # noqa: UP007  # not an annotation
 
 AT_ONCE: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
-"""The messages that schedulers send without waiting for their disk, because they depend only on durable data. All other
-messages of schedulers wait (scheduler/disk/outbox.py), so a forgotten message makes taskd slow, not wrong."""
+"""The messages that schedulers send without waiting for their disk, because they depend only on durable data.
+
+All other scheduler messages wait (scheduler/disk/outbox.py), so omitting a message here makes taskd slow, not wrong.
+"""

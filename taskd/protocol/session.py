@@ -1,10 +1,12 @@
-"""The life of one connection: hello, heartbeats, silence, goodbye. Pure: bytes and `now` in, messages and bytes out.
+"""The lifecycle of one connection: hello, heartbeats, timeout and goodbye.
+
+Pure: bytes and `now` in, messages and bytes out.
 
     GREETING ── their hello is valid ──▶ OPEN ── goodbye ──▶ CLOSED
 
-A peer counts as connected only after its hello was checked against its certificate. ProtocolError (the peer breaks the
-rules) and Refused (the peer may not connect) mean that the connection has to be closed. A peer with another version of
-the protocol gets a VersionRefusal, and is refused when its own VersionRefusal has arrived.
+A peer counts as connected only after its hello has been checked against its certificate. On ProtocolError (the peer
+violated the protocol) or Refused (the peer may not connect), the connection must be closed. A peer with a different
+protocol version is sent a VersionRefusal, and is rejected once its own VersionRefusal arrives.
 """
 
 from __future__ import annotations
@@ -25,20 +27,20 @@ HELLO_TIMEOUT_S = 5.0
 LATE_HEARTBEATS = 1.5  # After this many heartbeat intervals without a ping, the peer is late.
 # After at most this many intervals, a node sends its own ping, to measure the round trip and the peer's clock.
 MEASURE_HEARTBEATS = 8
-PING_MOMENTS = 2  # Pings are due at this many moments in each heartbeat interval.
+PING_MOMENTS = 2  # Pings are aligned to this many ticks per heartbeat interval.
 WINDOW_S = 1.0
 GREETING_BYTES_MAX = 64 << 10  # Bytes that a peer may send up to and including its Hello.
 BYTES_PER_S_MAX = 256 << 20  # Bytes per second from one peer. Further bytes are read in the next second.
 ROUND_TRIPS_KEPT = 8  # The shortest of the kept round trips gives the best estimate of the clock difference.
 
-_SESSION_MESSAGES = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for the session itself.
+_SESSION_MESSAGES = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Handled by the session itself.
 
 Mismatch = Literal["other_key", "other_version", "other_cluster", "same_id"]
 """Why two taskd nodes cannot work together."""
 
 
 class Standing(Struct, frozen=True):
-    """What a node reports about itself to a node of another version: see VersionRefusal."""
+    """What a node reports about its leadership to a node with a different protocol version. See VersionRefusal."""
 
     leads: bool = False
     may_lead: bool = False
@@ -67,7 +69,7 @@ class Budget:
         self._counts: dict[type[msg.Message], int] = {}
 
     def count_bytes(self, size_bytes: int, now: float) -> float:
-        """Count received bytes. Returns for how many seconds to stop reading."""
+        """Count received bytes. Returns how many seconds to pause reading."""
         if now - self._window_began_at >= WINDOW_S:
             self._window_began_at = now
             self._bytes = 0
@@ -84,7 +86,7 @@ class Budget:
 
 
 class _TimedPing(Struct, frozen=True):
-    """A ping whose answer will measure the round trip and the clock offset."""
+    """A ping whose Pong will measure the round-trip time and clock offset."""
 
     number: int
     sent_at: float
@@ -94,7 +96,8 @@ class _TimedPing(Struct, frozen=True):
 class PeerSession:
     """Our end of one connection. `certified_id` and `certified_roles` come from the peer's certificate.
 
-    `standing` is called when a peer of another version is refused. `protocol` is for tests that play other versions.
+    `leadership_status` is called when a peer with another version is rejected. `protocol` lets tests simulate other
+    versions.
     """
 
     def __init__(
@@ -114,13 +117,13 @@ class PeerSession:
         self.state = State.GREETING
         self.peer: msg.NodeInfo | None = None
         self.goodbye: str | None = None
-        self.taken_by = ""  # the name of another node that has our node id: the peer itself, or a node that it knows
-        self.is_copy = False  # the node `taken_by` runs from a copy of our disk
-        self.mismatch: Mismatch | None = None  # why the peer's hello was refused
-        self.refusal: VersionRefusal | None = None  # of a peer of our cluster that has another version
+        self.taken_by = ""  # the name of another node with our node ID: the peer itself, or a node that it knows
+        self.is_copy = False  # the node `taken_by` runs from a clone of our disk
+        self.mismatch: Mismatch | None = None  # why the peer's hello was rejected
+        self.refusal: VersionRefusal | None = None  # from a peer in our cluster with a different version
         self.protocol = msg.PROTOCOL_VERSION if protocol is None else protocol
         self.is_itself = False  # the peer is this same process
-        self.last_answered_ping = 0  # the number of our newest ping that the peer has answered
+        self.last_answered_ping = 0  # the number of our newest ping that the peer responded to
         self.round_trip_s: float | None = None
         self.clock_offset_s: float | None = None
         self._node = node
@@ -132,21 +135,21 @@ class PeerSession:
         self._timeout_s = timeout_s
         self._standing = standing
         self._peer_protocol: int | None = None
-        self._unread = b""  # received bytes that wait until the peer's version is known
+        self._unread = b""  # received bytes, buffered until the peer's version is known
         self._reader = FrameReader(GREETING_BYTES_MAX)
         self._budget = Budget(now)
-        self.read_pause_s = 0.0  # stop reading for this long: the peer has sent too much in this second
+        self.read_pause_s = 0.0  # pause reading for this long: the peer exceeded its byte rate
         self._received_at = now
         self._hello_due_at = now + HELLO_TIMEOUT_S
         self._ping_due_at = now + heartbeat_s
         self._ping_number = 0
         self._pinged_at = now
         self._timed_ping: _TimedPing | None = None
-        self._round_trips: list[tuple[float, float]] = []  # each round trip in seconds, with the peer's clock offset
+        self._round_trips: list[tuple[float, float]] = []  # (round-trip seconds, peer's clock offset)
         self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
     def to_send(self) -> list[bytes]:
-        """Frames that the session itself wants to send now."""
+        """Return and clear the frames that the session itself has queued."""
         frames = self._outgoing
         self._outgoing = []
         return frames
@@ -197,7 +200,7 @@ class PeerSession:
         return b""
 
     def _send_refusal(self) -> None:
-        """Queue the VersionRefusal that tells a peer of another version who we are and whether we lead."""
+        """Queue the VersionRefusal that identifies this node to a peer with a different version."""
         node = self._node
         standing = self._standing()
         refusal = VersionRefusal(
@@ -222,10 +225,10 @@ class PeerSession:
         return Refused(f"belongs to the cluster {cluster!r}, but this node belongs to {self._cluster!r}")
 
     def _accept_hello(self, message: msg.Message, now: float) -> None:
-        """Check the peer's first message, and open the session. Raises Refused, ProtocolError.
+        """Validate the peer's first message and open the session. Raises Refused, ProtocolError.
 
-        It must be a Hello from our cluster that agrees with the peer's certificate, with neither our node id nor our
-        store id.
+        It must be a Hello from our cluster that matches the peer's certificate, and has neither our node ID nor our
+        store ID.
         """
         if isinstance(message, msg.Goodbye):
             self.taken_by = message.taken_by
@@ -271,7 +274,7 @@ class PeerSession:
     def _postpone_ping(self, now: float) -> None:
         """Postpone our next ping, because the peer has sent a ping.
 
-        Our Pong also shows that we are alive, so only the node with the lower id needs to send pings. The other node
+        Our Pong also shows that we are alive, so only the node with the lower ID needs to send pings. The other node
         still sends a ping when it receives none, and occasionally to measure the round trip.
         """
         assert self.peer is not None
@@ -279,7 +282,7 @@ class PeerSession:
             self._ping_due_at = max(self._ping_due_at, now + LATE_HEARTBEATS * self._heartbeat_s)
 
     def _on_pong(self, message: msg.Pong, now: float) -> None:
-        """Record the answer to a ping. If that ping was timed, update the estimates of round trip and clock offset."""
+        """Record a Pong. If its ping was timed, update the round-trip and clock offset estimates."""
         if message.number <= self._ping_number:
             self.last_answered_ping = max(self.last_answered_ping, message.number)
         ping = self._timed_ping
@@ -294,25 +297,25 @@ class PeerSession:
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 
     def _ping(self, now: float) -> None:
-        """Queue a ping, and schedule the next. It is timed, unless an earlier timed ping may still be answered."""
+        """Queue a ping and schedule the next. It is timed, unless an earlier timed ping is still outstanding."""
         self._ping_number += 1
         self._pinged_at = now
         sent_utc = self._utc()
         if self._timed_ping is None or now - self._timed_ping.sent_at > self._timeout_s:
             self._timed_ping = _TimedPing(self._ping_number, now, sent_utc)
         self._outgoing.append(encode(msg.Ping(self._ping_number, sent_utc)))
-        # The pings of all connections are due at the same few moments. A hundred pings in one turn of the event loop
-        # take far less CPU time than a hundred separate wake-ups.
+        # Align the pings of all connections to the same few ticks. A hundred pings in one event loop iteration take far
+        # less CPU time than a hundred separate wakeups.
         step_s = self._heartbeat_s / PING_MOMENTS
         self._ping_due_at = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:
-        """Send a ping at once, and return its number, which `last_answered_ping` reaches when the peer replies."""
+        """Send a ping immediately and return its number, which `last_acked_ping` reaches when the peer replies."""
         self._ping(now)
         return self._ping_number
 
     def next_deadline(self) -> float:
-        """When to call on_deadline."""
+        """Return when `on_deadline` should next be called."""
         if self.state is State.GREETING:
             return self._hello_due_at
         return min(self._ping_due_at, self._received_at + self._timeout_s)

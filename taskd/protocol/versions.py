@@ -1,7 +1,7 @@
-"""What nodes with different versions of the protocol send each other. Pure.
+"""The messages exchanged by nodes with different protocol versions.
 
-This format is frozen, because every future version has to read it: see "Versions" in docs/protocol.md. So it uses no
-type of messages.py, and it ignores fields that later versions add at the end.
+This format is frozen, because every future version must be able to read it: see "Versions" in docs/protocol.md. It
+therefore uses no types from messages.py, and ignores fields that later versions append.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ _NOT_READABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class VersionRefusal(Struct, array_like=True, frozen=True, tag="refusal"):
-    """The answer to a Hello of another version. The sender's node id and roles are in its certificate.
+    """The response to a Hello with a different version. The sender's node ID and roles are in its certificate.
 
     Attributes:
         protocol: The sender's version of the protocol.
         release: The sender's version of taskd, such as "0.11.0".
-        leads: The sender leads, or its claim is in progress.
+        is_leader: The sender is the leader, or its claim is in progress.
         may_lead: The sender is a scheduler, and is not stopping.
     """
 
@@ -39,7 +39,7 @@ class _HelloStart(Struct, array_like=True, frozen=True, tag="hello"):
 
 
 def protocol_of_hello(body: bytes) -> int | None:
-    """The version of the protocol in a Hello of any version. None if the body of this frame is not a Hello."""
+    """Return the protocol version from a Hello of any version, or None if the frame body is not a Hello."""
     try:
         return msgspec.msgpack.decode(body, type=_HelloStart).protocol
     except _NOT_READABLE:
@@ -47,7 +47,7 @@ def protocol_of_hello(body: bytes) -> int | None:
 
 
 def decode_refusal(body: bytes) -> VersionRefusal | None:
-    """The refusal in the body of a frame. None if the frame has something else."""
+    """Decode a VersionRefusal from a frame body, or return None if it holds something else."""
     try:
         return msgspec.msgpack.decode(body, type=VersionRefusal)
     except _NOT_READABLE:

@@ -1,6 +1,6 @@
-"""Which archives of the file store the row of a task names, and for what.
+"""Determines which file store archives a task's row references, and how much each is needed.
 
-A *copy* is a checkpoint of the directory of a task with `resume` (see checkpoints.py).
+For snapshots, see checkpoints.py.
 """
 
 from __future__ import annotations
@@ -26,48 +26,48 @@ from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 _NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
-# "cleaned": by `taskd clean`. "evicted": the room was needed. "purged": its old task is no longer listed.
+# "cleaned": by `taskd clean`. "evicted": to free space. "purged": its task is no longer listed.
 DeletionReason = Literal["cleaned", "evicted", "purged"]
 
 
 class Deletion(Struct, frozen=True, array_like=True):
-    """Why and when a scheduler has deleted an archive that a listed task may name."""
+    """Why and when a scheduler deleted an archive that a listed task may still reference."""
 
     reason: DeletionReason
     at_utc: float
 
 
-# The archives that are not stored, of those that were looked for. None: no deletion is recorded.
+# The requested archives that are not in the store. None: no deletion was recorded.
 AbsentArchives = dict[str, Deletion | None]
 
 
 @dataclass(slots=True)
 class NamedArchives:
-    """The archives that one task names."""
+    """The archives that one task references."""
 
     needed: set[str]  # its inputs, output and results
-    newest: list[CheckpointCopy] = field(default_factory=list)  # the copies from which its next attempt would start
-    spare: set[str] = field(default_factory=set)  # of all copies. Older copies give way when the store is full.
-    superseded: set[str] = field(default_factory=set)  # those that a retry has inherited, and no longer needs
+    newest: list[CheckpointCopy] = field(default_factory=list)  # what its next attempt would start from
+    spare: set[str] = field(default_factory=set)  # from all snapshots; older ones are evicted when the store is full
+    superseded: set[str] = field(default_factory=set)  # inherited by a retry, but no longer needed
 
     @property
     def of_newest(self) -> set[str]:
-        """The archives of the copies from which the task's next attempt would start."""
+        """The archives of the snapshots that the task's next attempt would start from."""
         return {name for copy in self.newest for name in copy.archives}
 
     @property
     def kept(self) -> set[str]:
-        """All archives that stay in the store because of this task."""
+        """All archives that are retained in the store because of this task."""
         return self.needed | self.of_newest | self.spare
 
 
 def archives_of_task(row: TaskRow) -> NamedArchives:
-    """The archives that a task refers to, grouped by how much it needs them.
+    """Return the archives that a task references, grouped by how much it needs them.
 
-    An ordinary task needs every archive that its row names. The row of a task with `resume` also names the archives of
-    outdated copies, so that row has to be decoded.
+    A regular task needs every archive that its row mentions. The row of a `resume` task also mentions the archives of
+    outdated snapshots, so it has to be decoded.
     """
-    if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much quicker.
+    if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much faster.
         return NamedArchives(names_in(row.spec, row.record))
     record = decode_record(row.record)
     named = NamedArchives(set(sent_archives(spec)))
@@ -89,16 +89,16 @@ def archives_of_task(row: TaskRow) -> NamedArchives:
 
 
 def made_archives(row: TaskRow) -> set[str]:
-    """The archives with the returned files and the copied output of all attempts of a task."""
+    """Return the archives that hold the returned files and stored output of all of a task's attempts."""
     attempts = decode_record(row.record).attempts
     returned = {files.name for attempt in attempts if (files := decode_report(attempt.report).files) is not None}
     return returned | set(filter(None, map(copied_output, attempts)))
 
 
 def inherited_states(spec: TaskSpec) -> list[ResumeState]:
-    """The saved states that a retry with `resume` has taken over from the original task.
+    """Return the saved states that a `resume` retry inherited from the original task.
 
-    A single task has at most one such state, and an array at most one for each entry.
+    A single task has at most one such state, and an array at most one per array task.
     """
     if spec.array is not None:
         return list(spec.array.inherited.values())
@@ -106,8 +106,8 @@ def inherited_states(spec: TaskSpec) -> list[ResumeState]:
 
 
 def names_in(*values: bytes) -> set[str]:
-    """Search these encoded values for anything that looks like the name of an archive.
+    """Search encoded values for anything that looks like an archive name.
 
-    Reading known fields would not be enough, because calls of Python functions name archives inside their params.
+    Reading known fields would not be enough, because Python function calls reference archives inside their params.
     """
     return {found.decode() for value in values for found in _NAMES.findall(value)}

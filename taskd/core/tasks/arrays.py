@@ -1,11 +1,10 @@
-"""Arrays: the ids, numbers and items of their entries, and the task that each entry is.
+"""Arrays: the IDs, indexes, items and specs of array tasks.
 
-The id of an array has version 8 and cannot be guessed. The ids of its entries follow from it and from their numbers, so
-that any leader writes the same tasks. Clients can only choose ids of version 7, so no client can take the id of an
-entry.
+An array's ID has UUID version 8 and cannot be guessed. Its tasks' IDs are derived from it and their indexes, so every
+leader writes the same tasks. Clients can only choose version 7 IDs, so no client can take an array task's ID.
 
-    array    48 bits time | version 8 | 0 | 49 bits digest | 24 more bits of it
-    entry    the same     | version 8 | 1 | the same       | its number
+    array       48 bits time | version 8 | 0 | 49 bits digest | 24 more bits of it
+    array task  the same     | version 8 | 1 | the same       | its index
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ NUMBER_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
-BLOCK_BYTES_MAX = 1 << 20  # The size of one block of items, after unpacking.
+BLOCK_BYTES_MAX = 1 << 20  # The decompressed size of one block of items.
 
-ARRAY_PREFIX_BYTES = 13  # The length of the common prefix of the ids of an array's entries.
+ARRAY_PREFIX_BYTES = 13  # The length of the ID prefix shared by an array's tasks.
 KIND_OFFSET = 6  # The byte of an ID that distinguishes arrays and array tasks from other tasks.
 _KIND = 0xF8  # The bits of that byte that hold the kind.
 _ARRAY = 0x80
@@ -47,12 +46,11 @@ _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode_json = msgspec.json.Encoder().encode
 
 
-# -- Ids ---------------------------------------------------------------------------------------------------------------
+# -- IDs ---------------------------------------------------------------------------------------------------------------
 
 
 def array_id(origin: bytes, digest: bytes) -> bytes:
-    """The id of an array. `origin`: the id of its submission; `digest`: 16 bytes that only schedulers can compute from
-    `origin`."""
+    """Derive an array's ID. `digest` is 16 bytes that only schedulers can compute from `submission_id`."""
     number = int.from_bytes(digest)
     high = int.from_bytes(origin[:6]) << 16 | _ARRAY << 8 | number & 0x7FF
     return (high << 64 | _VARIANT | number >> 11 & ~(0b11 << 62) & (1 << 64) - 1).to_bytes(16)
@@ -67,12 +65,12 @@ def is_entry(task_id: bytes) -> bool:
 
 
 def array_prefix_of(task_id: bytes) -> bytes:
-    """The common prefix of the ids of an array's entries, given the id of the array or of an entry."""
+    """Return the ID prefix shared by an array's tasks, given the ID of the array or of one of its tasks."""
     return task_id[:6] + bytes((task_id[6] | _ENTRY,)) + task_id[7:ARRAY_PREFIX_BYTES]
 
 
 def array_prefix(entry: bytes) -> bytes:
-    """The prefix of the id of an entry's array. No other task has this prefix."""
+    """Return the ID prefix of the array that an array task belongs to. No other task has this prefix."""
     return entry[:6] + bytes((entry[6] & ~_ENTRY | _ARRAY,)) + entry[7:ARRAY_PREFIX_BYTES]
 
 
@@ -81,49 +79,50 @@ def entry_id(array: bytes, number: int) -> bytes:
 
 
 def number_of(entry: bytes) -> int:
-    """The number of an entry, from its id."""
+    """Extract an array task's index from its ID."""
     return int.from_bytes(entry[ARRAY_PREFIX_BYTES:])
 
 
 def short_id(task_id: bytes) -> str:
-    """The suffix of an id that commands accept. An entry keeps its full id, because its suffix is not unique."""
+    """Return the ID suffix that commands accept. An array task keeps its full ID, because its suffix is not unique."""
     return id_text(task_id) if is_entry(task_id) else id_text(task_id)[-SHORT_ID_CHARS:]
 
 
-# -- Numbers -----------------------------------------------------------------------------------------------------------
+# -- Indexes -----------------------------------------------------------------------------------------------------------
 
 
 def count_of(array: ArraySpec) -> int:
-    """How many entries an array has."""
+    """Return the number of tasks in an array."""
     return sum(last - first + 1 for first, last in array.numbers)
 
 
 def numbers_from(array: ArraySpec, start: int) -> Iterator[int]:
-    """The numbers of an array, from `start` on."""
+    """Yield an array's indexes, from `start` onward."""
     for first, last in array.numbers:
         if last >= start:
             yield from range(max(first, start), last + 1)
 
 
 def has_number(array: ArraySpec, number: int) -> bool:
-    """Whether an array has this entry."""
-    ranges_started = bisect_right(array.numbers, (number, NUMBER_MAX + 1))  # the ranges that start at or below it
+    ranges_started = bisect_right(array.numbers, (number, NUMBER_MAX + 1))  # ranges that start at or below it
     if ranges_started == 0:
         return False
     _, last = array.numbers[ranges_started - 1]
     return number <= last
 
 
-# -- Entries -----------------------------------------------------------------------------------------------------------
+# -- Array tasks -------------------------------------------------------------------------------------------------------
 
 
 class Entries:
-    """Makes the specs of an array's entries. `{}` stands for the item and `{#}` for the number: in arguments, in
-    `fetch` and in the name. `{{}}` and `{{#}}` stand for the braces themselves.
+    """Builds the specs of an array's tasks by expanding placeholders.
 
-    Without items, the number is the item too, and a param that is only `"{}"` becomes the number. The item of a handler
-    is an object that is merged over the common params. An array with named parameters has other placeholders, which
-    also work in variables: see placeholders.py.
+    In arguments, `fetch` and the name, `{}` stands for the item and `{#}` for the index. `{{}}` and `{{#}}` are escapes
+    for the literal braces.
+
+    Without items, the index is also the item, and a param that is exactly `"{}"` becomes the index. A handler's item is
+    an object that is merged over the common params. An array with named parameters has different placeholders, which
+    also work in environment variables: see placeholders.py.
     """
 
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
@@ -138,11 +137,11 @@ class Entries:
         self._send_paths = spec.array.send
         self._archives = spec.array.archives
         self._inherited = spec.array.inherited
-        self._cached_block: list[msgspec.Raw] = []  # the block that was unpacked last
+        self._cached_block: list[msgspec.Raw] = []  # the most recently unpacked block
         self._cached_block_index: int | None = None
 
     def spec(self, number: int) -> TaskSpec:
-        """The entry with this number. Raises ValueError if its item cannot be read."""
+        """Build the spec of the array task with this index. Raises ValueError if its item cannot be read."""
         spec = self._spec_with_parameters(number) if self._parameter_names else self._spec_with_item(number)
         if self._send_paths and spec.files is not None:
             spec = replace(spec, files=replace(spec.files, own=self.own_archives(number)))
@@ -151,9 +150,9 @@ class Entries:
         return spec
 
     def own_archives(self, number: int) -> tuple[tuple[str, int], ...]:
-        """The archives with the input files that are specific to this entry, each as a name and an offset.
+        """Return (name, offset) for each archive with input files specific to this array task.
 
-        Raises ValueError if the entry's item cannot be read, or if one of its files is in no archive.
+        Raises ValueError if the task's item cannot be read, or if one of its files is not in any archive.
         """
         if self._parameter_names:
             values = self.parameters(number)
@@ -171,7 +170,7 @@ class Entries:
         return {path: (name, offset) for name, offsets in self._archives.items() for path, offset in offsets.items()}
 
     def _spec_with_item(self, number: int) -> TaskSpec:
-        """Build the spec of an entry by filling its item and its number into the array's spec."""
+        """Build an array task's spec by substituting its item and index into the array's spec."""
         template = self._template
         name = template.name
         argv = template.argv
@@ -180,17 +179,17 @@ class Entries:
         item = str(number)
         if self._item_blocks and template.type == "command":
             item = _read_text(self._item(number))
-        elif self._item_blocks:  # The item of a handler is an object with further params.
+        elif self._item_blocks:  # A handler's item is an object with additional params.
             params = _encode_json(_read_object(params) | _read_object(self._item(number)))
             item = ""
-        elif b'"{' in params:  # Without items, a param that is only a placeholder becomes the number.
+        elif b'"{' in params:  # Without items, a param that is exactly a placeholder becomes the index.
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
             params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')
         if self._has_placeholders:
             name = fill_item(name, number, item)[:NAME_CHARS_MAX]
             if self._item_blocks:
                 argv = tuple([fill_item(argument, number, item) for argument in argv])
-                shell = fill_item(shell, number, "{}")  # Only a number may become code.
+                shell = fill_item(shell, number, "{}")  # Only the index is substituted, to prevent shell injection.
             else:
                 argv = tuple([fill_item(argument, number, None) for argument in argv])
                 shell = fill_item(shell, number, None)
@@ -199,12 +198,12 @@ class Entries:
                 template = replace(template, files=replace(template.files, fetch=fetch))
         entry = Entry(self._array, number, item, template.job_number)
         spec = replace(template, name=name, argv=argv, shell=shell, params=params, entry=entry)
-        if template.job_number:  # The Slurm job numbers of the entries follow that of their array.
+        if template.job_number:  # The Slurm job numbers of array tasks follow that of their array.
             return replace(spec, job_number=later_number(template.job_number, 1 + self._entries_before(number)))
         return spec
 
     def parameters(self, number: int) -> dict[str, str]:
-        """The values of an entry by name; empty if the array has no names. Raises ValueError."""
+        """Return an array task's named parameters; empty if the array has no names. Raises ValueError."""
         return (
             dict(zip(self._parameter_names, _read_values(self._item(number)), strict=True))
             if self._parameter_names
@@ -212,7 +211,7 @@ class Entries:
         )
 
     def _spec_with_parameters(self, number: int) -> TaskSpec:
-        """Build the spec of an entry by filling the values of its named parameters into the array's spec."""
+        """Build an array task's spec by substituting its named parameters into the array's spec."""
         common = self._template
         values = self.parameters(number)
         fill = partial(self._placeholders.fill, values=values, number=number)
@@ -226,7 +225,7 @@ class Entries:
             common,
             name=name[:NAME_CHARS_MAX],
             argv=tuple([fill(argument) for argument in common.argv]),
-            shell=fill(common.shell),  # It has no placeholders with names, because a value never becomes code.
+            shell=fill(common.shell),  # It has no named placeholders, to prevent shell injection.
             env={variable: fill(value) for variable, value in common.env.items()},
             files=files,
             entry=Entry(self._array, number, parameters=values),
@@ -237,18 +236,20 @@ class Entries:
         return Placeholders(self._parameter_names)
 
     def _entries_before(self, number: int) -> int:
-        """How many entries of the array have a lower number. The numbers can have gaps."""
+        """Count the array's tasks with a lower index. Indexes can have gaps."""
         index = bisect_right(self._ranges, (number, NUMBER_MAX + 1)) - 1
         first, _ = self._ranges[index]
         return self._entries_before_range[index] + number - first
 
     @cached_property
     def _entries_before_range(self) -> list[int]:
-        """For each range of entry numbers, the count of entries in all earlier ranges."""
+        """For each index range, the number of tasks in all earlier ranges."""
         return list(accumulate((last - first + 1 for first, last in self._ranges), initial=0))
 
     def _item(self, number: int) -> msgspec.Raw:
-        """The JSON item of an entry. Items are stored in compressed blocks, and the last block used is cached."""
+        """Return an array task's JSON item. Items are stored in compressed blocks, and the last block used is
+        cached.
+        """
         index, index_in_block = divmod(number - 1, BLOCK_ITEMS)
         if self._cached_block_index != index:
             self._cached_block = unpacked(self._item_blocks[index])
@@ -257,7 +258,7 @@ class Entries:
 
 
 def unpacked(block: bytes) -> list[msgspec.Raw]:
-    """The items of a block. Raises ValueError if it is damaged or too large."""
+    """Decompress and decode a block of items. Raises ValueError if it is corrupt or too large."""
     reader = zlib.decompressobj()
     try:
         text = reader.decompress(block, BLOCK_BYTES_MAX)

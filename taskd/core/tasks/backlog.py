@@ -1,4 +1,4 @@
-"""The compact form of tasks that are only on disk: their ids, each with the time that decides its turn."""
+"""The compact form of tasks that are only on disk: their IDs, each paired with the time that orders it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.protocol.messages import TaskRow
 
 ID_BYTES = 16
 
-# A timed id packs a time and a task id. Such bytes sort by their time, from 1970 on.
+# A timed ID packs a time and a task ID. The bytes sort by time, for times since 1970.
 _TIMED_ID = Layout(f">d{ID_BYTES}s")
 TIMED_ID_BYTES = _TIMED_ID.size
 timed_id_of: Callable[[float, bytes], bytes] = _TIMED_ID.pack
@@ -27,16 +27,20 @@ _COMPACT_STATES = frozenset({_QUEUED, _WAITING, *_DELAYED})
 
 
 class ReadyTasks(Struct, array_like=True):
-    """Queued tasks of one scheduling class, priority and queue. `spec` is the spec of one of these tasks. `timed_ids`
-    has the submission time and the id of each task."""
+    """Queued tasks of one scheduling class, priority and queue.
+
+    `spec` is the spec of any one of them. `timed_ids` holds each task's submission time and ID.
+    """
 
     spec: bytes
     timed_ids: bytes
 
 
 class DelayedTasks(Struct, array_like=True):
-    """Tasks of one scheduling class that wait for their start time. `spec` is the spec of one of these tasks.
-    `timed_ids` has the due time and the id of each task."""
+    """Tasks of one scheduling class that are waiting for their start time.
+
+    `spec` is the spec of any one of them. `timed_ids` holds each task's due time and ID.
+    """
 
     state: int
     spec: bytes
@@ -44,7 +48,7 @@ class DelayedTasks(Struct, array_like=True):
 
 
 class WaitingCount(Struct, array_like=True):
-    """Tasks of one scheduling class that wait for other tasks: the spec of one such task, and the number of tasks."""
+    """The number of tasks in one scheduling class that are waiting for dependencies, and the spec of one of them."""
 
     spec: bytes
     count: int
@@ -59,10 +63,12 @@ class Dependent(Struct, array_like=True):
 
 
 class Backlog(Struct, array_like=True):
-    """The unfinished tasks, as a new leader loads them. Waiting tasks are in compact form; arrays and all other tasks
-    are whole `rows`. `deadlines` holds the timed ids of start deadlines, and `dependents` the compact tasks that have
-    dependencies. In `ready` and `delayed`, entries of arrays are grouped apart from other tasks. They have the
-    conditions of their array."""
+    """The unfinished tasks, as loaded by a new leader.
+
+    Waiting tasks are in compact form; arrays and all other tasks are full `rows`. `deadlines` holds the timed IDs of
+    start deadlines, and `dependents` the compact tasks that have dependencies. In `ready` and `delayed`, array tasks
+    are grouped separately from other tasks. They inherit their array's dependencies.
+    """
 
     rows: list[TaskRow]
     ready: list[ReadyTasks]
@@ -72,7 +78,7 @@ class Backlog(Struct, array_like=True):
     waiting: list[WaitingCount] = []
 
     def parts(self, size: int) -> list[Backlog]:
-        """The same tasks in one or more parts, each with at most `size` rows and `size` groups of each kind."""
+        """Split the backlog into one or more parts, each with at most `size` rows and `size` groups of each kind."""
         longest = max(len(self.rows), len(self.ready), len(self.delayed), len(self.waiting), 1)
         spans = [slice(start, start + size) for start in range(0, longest, size)]
         parts = [
@@ -90,8 +96,10 @@ class _FilesOfSpec(Struct):
 
 
 class _ClassOfSpec(Struct):
-    """The fields of a spec that decide where and when a task runs, without the cost of decoding the rest. After a
-    restart, any other field of TaskSpec has no effect until the task is read."""
+    """The spec fields that decide where and when a task runs, decodable without the cost of the rest.
+
+    After a restart, any other TaskSpec field has no effect until the task is read.
+    """
 
     constraints: tuple[str, ...] = ()
     resources: dict[str, int] = {}
@@ -102,7 +110,7 @@ class _ClassOfSpec(Struct):
     limits: dict[str, int] = {}
     parent: bytes = b""
     exclusive: bool = False
-    # With one of these, a call of a handler cannot share a process: see slots.py.
+    # If any of these is set, a handler call cannot share a process: see slots.py.
     env: msgspec.Raw = msgspec.Raw()
     cwd: str = ""
     many: bool = False
@@ -134,7 +142,7 @@ class BacklogLoader:
     """Builds a Backlog from the rows of unfinished tasks."""
 
     def __init__(self) -> None:
-        self.count = 0  # the number of tasks looked at so far
+        self.count = 0  # the number of tasks scanned so far
         self.last_id = b""
         self._ready: dict[tuple[object, ...], tuple[bytes, bytearray]] = {}
         self._delayed: dict[tuple[object, ...], tuple[int, bytes, bytearray]] = {}
@@ -143,8 +151,10 @@ class BacklogLoader:
         self._dependents: list[Dependent] = []
 
     def sift(self, tasks: Iterable[Parts]) -> Iterator[Parts]:
-        """Add these tasks, which come in the order of their ids, and yield the tasks whose whole row is needed. Raises
-        msgspec.DecodeError if a task is damaged."""
+        """Add these tasks, which must be in ID order, and yield those whose full row is needed.
+
+        Raises msgspec.DecodeError if a task is corrupt.
+        """
         for parts in tasks:
             self.count += 1
             self.last_id = parts[0]
@@ -154,7 +164,7 @@ class BacklogLoader:
     def _add_compact(self, parts: Parts) -> bool:
         """Add a waiting task in compact form, to the group of its scheduling class.
 
-        Returns False, and adds nothing, if the leader needs the task's whole row.
+        Returns False, and adds nothing, if the leader needs the task's full row.
         """
         task_id, state, priority, queue, type, owner, submitted_s, spec, record_bytes = parts
         if state not in _COMPACT_STATES or is_array(task_id):
@@ -202,7 +212,7 @@ class BacklogLoader:
         return True
 
     def backlog(self, whole: list[TaskRow]) -> Backlog:
-        """The backlog of all added tasks, with the rows `whole` of those that `sift` yielded."""
+        """Build the backlog of all added tasks. `full_rows` are the rows of the tasks that `add_tasks` yielded."""
         ready = [ReadyTasks(spec, bytes(timed_ids)) for spec, timed_ids in self._ready.values()]
         delayed = [DelayedTasks(state, spec, bytes(timed_ids)) for state, spec, timed_ids in self._delayed.values()]
         return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values()))

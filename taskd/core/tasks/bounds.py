@@ -1,10 +1,12 @@
-"""The bounds of everything that users, their code and workers can put into a task's row.
+"""Size limits on everything that users, their code and workers can put into a task's row.
 
-A row is replicated in one message, and a report travels in one message. Stored data that no message can carry would
-stop replication, or a worker, for ever. tests/core/test_bounds.py adds these bounds up and compares them with a frame.
+A row is replicated in one message, and a report is sent in one message. Stored data that does not fit in a message
+would block replication, or a worker, forever. tests/core/test_bounds.py sums these limits and compares them with the
+frame size.
 
-The worker bounds a report before it writes its journal, so no runner can forget that. The leader does so again, because
-it does not trust a worker key. Splitting a row into several messages would not help: it is also read and written whole.
+The worker enforces the limits on a report before writing its journal, so no runner can skip them. The leader enforces
+them again, because it does not trust a worker key. Splitting a row across messages would not help: it is also read and
+written whole.
 """
 
 from __future__ import annotations
@@ -29,9 +31,9 @@ from taskd.protocol.messages import AttemptEnded, AttemptStarted
 from taskd.util.formats.limits import MOMENT_MAX
 
 SPEC_BYTES_MAX = 4 << 20
-ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array has the items of its entries, but no attempts.
-REPORT_BYTES_MAX = 2 << 20  # More than a result, an error, two tails and inline files of the largest size.
-RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON readers fail at 1000, less the depth of their caller.
+ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array holds its tasks' items, but has no attempts.
+REPORT_BYTES_MAX = 2 << 20  # Enough for a maximum-size result, error, two tails and inline files.
+RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON parsers fail at 1000, minus the caller's stack depth.
 RECORD_BYTES_MAX = 8 << 20
 
 _OUTCOMES = frozenset(Outcome)
@@ -53,9 +55,10 @@ def check_spec_size(spec: TaskSpec, spec_bytes: bytes) -> None:
 
 
 def bounded_end(ended: AttemptEnded) -> AttemptEnded:
-    """The end of an attempt in a form that every node accepts, and that every reader can decode.
+    """Return `ended` in a form that every node accepts and every reader can decode.
 
-    A report that is out of bounds gets an error that says so. An attempt that loses its result in this way has failed.
+    A report that exceeds the limits is given an error that says so. An attempt that loses its result this way counts as
+    failed.
     """
     substitute = _substitute_report(ended.report)
     has_times = 0.0 <= ended.started_utc <= MOMENT_MAX and 0.0 <= ended.ended_utc <= MOMENT_MAX
@@ -71,7 +74,7 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
 
 
 def bounded_start(started: AttemptStarted) -> AttemptStarted:
-    """The start or the progress of an attempt in a form that every node accepts."""
+    """Return an attempt's start or progress report in a form that every node accepts."""
     progress = started.progress.bounded() if started.progress is not None else None
     return AttemptStarted(
         started.key, _valid_time_utc(started.started_utc), progress, started.copies, started.memory_bytes
@@ -79,12 +82,12 @@ def bounded_start(started: AttemptStarted) -> AttemptStarted:
 
 
 def _valid_time_utc(time_utc: float) -> float:
-    """A time that messages can carry. Any other value becomes 0, which means that the time is unknown."""
+    """Return `time_utc` if messages can carry it, or else 0, which means unknown."""
     return time_utc if 0.0 <= time_utc <= MOMENT_MAX else 0.0
 
 
 def _substitute_report(data: bytes) -> bytes | None:
-    """The report to store instead of this report; None if this report is within the bounds."""
+    """Return a replacement for an oversized or unreadable report, or None if the report is acceptable."""
     if len(data) > REPORT_BYTES_MAX:
         text = f"the report of the attempt takes {len(data)} bytes; {REPORT_BYTES_MAX} are allowed"
         return encode(Report(error=ErrorInfo("ResultTooLarge", text)))
@@ -99,11 +102,11 @@ def _substitute_report(data: bytes) -> bytes | None:
     else:
         return None
     without_result = encode(replace(report, result=b"", error=ErrorInfo("ResultTooLarge", text)))
-    return _substitute_report(without_result) or without_result  # The new error may itself exceed the bound.
+    return _substitute_report(without_result) or without_result  # The new error may itself exceed the limit.
 
 
 def _is_too_deep(json: bytes) -> bool:
-    """Whether a JSON text is nested too deeply. A decoder cannot tell, because its limit depends on its caller."""
+    """Whether a JSON text is nested too deeply. A decoder cannot tell, because its limit depends on the stack depth."""
     if json.count(b"[") + json.count(b"{") <= RESULT_DEPTH_MAX:
         return False
     # Drop escapes, keep only quotes and brackets, and turn each bracket into +1 or -1.
@@ -118,8 +121,11 @@ def _is_too_deep(json: bytes) -> bool:
 
 
 def encode_record(record: Record) -> bytes:
-    """Encode a record in at most RECORD_BYTES_MAX. A larger record is changed: it loses its oldest reports, and then
-    its oldest attempts. The last attempt and the last one with copies stay."""
+    """Encode a record in at most RECORD_BYTES_MAX.
+
+    An oversized record is trimmed in place: first its oldest reports, then its oldest attempts. The last attempt and
+    the last one with snapshots are always kept.
+    """
     data = encode(record)
     if len(data) <= RECORD_BYTES_MAX:
         return data

@@ -1,13 +1,12 @@
-"""Computes from the row of a task with `resume` which saved state its next attempt starts from.
+"""Computes, from a `resume` task's row, which saved state its next attempt starts from.
 
-An attempt works in a *directory* on its worker. A *copy* is a checkpoint of that directory in the file store; a *final*
-copy is taken after the command has ended. The *origin* of an attempt is what it started from: the beginning, a
-directory or a copy. A *fallback* is an older copy that an automatic retry tries when an attempt fails early, because
-its origin may be damaged. A *repair* is a change to a directory by `taskd exec`. A *chain* is a task with its manual
-retries.
+An attempt works in a directory on its worker. A snapshot of that directory is kept in the file store; a final snapshot
+is one taken after the command exited. An attempt's origin is what it started from: scratch, a directory or a snapshot.
+A fallback is an older snapshot that an automatic retry uses when an attempt fails early, because its origin may be
+corrupt. A repair is a change to a directory made with `taskd exec`. A chain is a task plus its manual retries.
 
-The state of an attempt is newer than that of all before it in the record, whatever their numbers, and whenever it was
-reported. See docs/decisions/0131-resume-from-directory-snapshots.md.
+An attempt's state is newer than that of all attempts before it in the record, regardless of their numbers and of when
+it was reported. See docs/decisions/0131-resume-from-directory-snapshots.md.
 """
 
 from __future__ import annotations
@@ -36,26 +35,26 @@ from taskd.core.tasks.spec import (
 )
 from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
 
-COPIES_KEPT = 2  # For each attempt.
+COPIES_KEPT = 2  # Per attempt.
 DIRECTORIES_MAX = 8
-PROVEN_S = 600.0  # An attempt that has run for this long has been able to use its state.
-FALLBACK_S_MAX = 3600.0  # The most work that is repeated because an attempt has failed early.
-RECENT_S = 900.0  # After a loss, a copy that is this much older than the directory is as good as the directory.
+PROVEN_S = 600.0  # An attempt that has run this long has proven that its state is usable.
+FALLBACK_S_MAX = 3600.0  # The maximum work that is repeated because an attempt failed early.
+RECENT_S = 900.0  # After a loss, a snapshot up to this much older than the directory is as good as the directory.
 
 _OWN_FAILURES = (Outcome.EXIT_NONZERO, Outcome.SIGNAL)
 _COPY_ID = re.compile(r"([0-9a-f]{32}|)/((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
 
 
 class CopyId(NamedTuple):
-    """For which copy an archive was sent to the file store."""
+    """Identifies the snapshot (or result) for which an archive was uploaded to the file store."""
 
     chain: str  # `ResumeState.chain` in hexadecimal. Empty for the files of an attempt that has not succeeded.
-    fence: str  # the fencing token of the attempt
+    fence: str  # the attempt's fencing token
     number: int  # 0 for the files that the attempt returns
 
     @classmethod
     def parse(cls, text: str) -> CopyId | None:
-        """The reverse of `text`; None for any other text."""
+        """Parse the format produced by `text`, or return None if it does not match."""
         found = _COPY_ID.fullmatch(text)
         if found is None:
             return None
@@ -72,23 +71,23 @@ class CopyId(NamedTuple):
 
     @property
     def is_result(self) -> bool:
-        """Whether the archive holds the files that the attempt returns, instead of a checkpoint."""
+        """Whether the archive holds the files that the attempt returns, rather than a snapshot."""
         return self.number == 0
 
 
 def dispatch_order(fence: str) -> tuple[int, ...]:
-    """A sort key for fencing tokens: by the rank of the term, and then by the commit that created the attempt."""
+    """Return a sort key for a fencing token: the term's rank, then the commit that created the attempt."""
     epoch, node_id, boot, lsn = map(int, fence.split(".")[:4])
     return (*Term(epoch, node_id, boot).rank(), lsn)
 
 
 def attempt_of_fence(fence: str) -> int:
-    """The number of the attempt with this fencing token."""
+    """Extract the attempt number from a fencing token."""
     return int(fence.split(".")[-2])
 
 
 def task_of_fence(fence: str) -> bytes:
-    """The id of the task, which is the last part of an attempt's fencing token."""
+    """Extract the task ID from a fencing token."""
     return bytes.fromhex(fence.rpartition(".")[2])
 
 
@@ -96,7 +95,7 @@ def task_of_fence(fence: str) -> bytes:
 
 
 def record_copies(attempt: Attempt, status: CopyStatus | None) -> bool:
-    """Add what a worker has reported to an attempt. Returns whether anything was new."""
+    """Record a worker's reported origin and snapshot on an attempt. Returns whether anything changed."""
     if status is None:
         return False
     before = attempt.origin, attempt.copies
@@ -107,9 +106,9 @@ def record_copies(attempt: Attempt, status: CopyStatus | None) -> bool:
 
 
 def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
-    """Merge the copies that several versions of one attempt list, and keep the newest COPIES_KEPT, oldest first.
+    """Merge the snapshots listed by several versions of one attempt, keeping the newest SNAPSHOTS_KEPT, oldest first.
 
-    Ties between equal numbers are broken by the encoding, so the order of the input does not matter.
+    Ties between equal numbers are broken by the encoding, so the input order does not matter.
     """
     by_number = {copy.number: copy for copy in sorted(copies, key=lambda copy: (copy.number, encode(copy)))}
     return tuple(by_number.values())[-COPIES_KEPT:]
@@ -120,11 +119,11 @@ def join_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> Atte
     return max(filter(None, (one, other)), key=encode, default=None)
 
 
-# -- The state ---------------------------------------------------------------------------------------------------------
+# -- Resume state ------------------------------------------------------------------------------------------------------
 
 
 def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
-    """The state after all attempts of a task so far."""
+    """Compute a task's resume state after all its attempts so far."""
     assert spec.files is not None
     state = spec.files.inherited or ResumeState(task_id)
     for attempt in record.attempts:
@@ -134,12 +133,12 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
 
 
 def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
-    """The seconds of work in the snapshot from which the next attempt would start; 0 without one."""
+    """Return the seconds of work in the snapshot that the next attempt would start from, or 0 if there is none."""
     state = resume_state(task_id, spec, record)
     kept = state.fallback or state.newest
     if kept is None:
         return 0.0
-    # `kept.work_s` assumes that each attempt continued the one before it, so it would count concurrent attempts twice.
+    # `saved.work_s` assumes that each attempt continued the previous one, so it would double-count concurrent attempts.
     for attempt in record.attempts:
         if kept.copy in attempt.copies:
             return attempt.initial_work_s + kept.copy.ran_s
@@ -147,7 +146,7 @@ def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:
-    """What the retry of a finished task inherits. A success ends the chain, so its retry starts afresh.
+    """Return the state that a finished task's retry inherits. A success ends the chain, so its retry starts afresh.
 
     The caller passes the result through `with_chosen_fallback`.
     """
@@ -159,20 +158,20 @@ def state_for_retry(row: TaskRow) -> ResumeState | None:
 
 
 def with_chosen_fallback(state: ResumeState, *, wants_previous: bool) -> ResumeState:
-    """The state for a manual retry, which falls back to an older copy only on request, and if there is one."""
+    """Return the state for a manual retry, which falls back to an older snapshot (if any) only on request."""
     if not wants_previous:
         return replace(state, fallback=None)
     return replace(state, fallback=state.fallback or next(iter(state.while_running), None))
 
 
 def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState:
-    """The state after `taskd exec` has changed some directories.
+    """Return the state after `taskd exec` modified some directories.
 
-    If the newest directory was changed, the next attempt has to run on that worker. It must not fall back on an older
-    copy, which would lack the changes.
+    If the newest directory was modified, the next attempt must run on that worker. It must not fall back to an older
+    snapshot, which would not have the changes.
 
     Args:
-        repairs: For the fencing token of each changed directory, the node id of its worker.
+        repairs: Maps the fencing token of each modified directory to its worker's node ID.
     """
     if not state.directories or state.directories[-1].fence not in repairs:
         return state
@@ -182,9 +181,10 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
 
 
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
-    """Apply one attempt to the state: add its run time, its copies and its directory.
+    """Apply one attempt to the state: add its run time, snapshots and directory.
 
-    If the directory holds much work that no copy has, the next attempt is tied to the same worker (`only_on`).
+    If the directory holds substantial work that is in no snapshot, the next attempt is pinned to the same worker
+    (`only_on`).
     """
     is_lost = attempt.outcome is Outcome.LOST
     if attempt.origin is None:
@@ -209,11 +209,10 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
 
 
 def _with_fallback(state: ResumeState, own: list[KeptCopy], attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
-    """Update the copies that can serve as a fallback, and choose one if this attempt has failed early.
+    """Update the fallback candidates, and choose one if this attempt failed early.
 
-    An attempt that started from the beginning or ran for PROVEN_S had a sound state, so its own copies (`own`) become
-    the candidates. After an early failure, the newest untried candidate is chosen, unless the task has already fallen
-    back.
+    An attempt that started from scratch or ran for PROVEN_S had a sound state, so its `new_snapshots` become the
+    candidates. After an early failure, the newest untried candidate is chosen, unless the task has already fallen back.
     """
     assert attempt.origin is not None
     own_while_running = tuple(kept for kept in own if not kept.copy.is_final)
@@ -229,9 +228,9 @@ def _with_fallback(state: ResumeState, own: list[KeptCopy], attempt: Attempt, *,
 
 
 def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
-    """The state at the moment when an attempt starts from this origin.
+    """Return the state at the instant an attempt starts from `origin`.
 
-    `work_s` is set to the work that the origin contains. A start from the fallback discards all other saved states.
+    `work_s` is set to the work that the origin contains. Starting from the fallback discards all other saved states.
     """
     fallback = state.fallback
     state = replace(state, fallback=None)
@@ -248,9 +247,9 @@ def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
 
 
 def _run_time_s(attempt: Attempt) -> float:
-    """For how long the command of an attempt is known to have run.
+    """Return how long an attempt's command is known to have run.
 
-    An open or lost attempt counts only until its last copy, because the time of its real end is unknown.
+    An open or lost attempt counts only up to its last snapshot, because its real end time is unknown.
     """
     until_copy_s = attempt.copies[-1].ran_s if attempt.copies else 0.0
     if attempt.outcome in (None, Outcome.LOST) or _has_final_copy(attempt):
@@ -263,11 +262,11 @@ def _has_final_copy(attempt: Attempt) -> bool:
 
 
 def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
-    """Whether the directory of an ended attempt holds enough uncopied work to be worth waiting for its worker."""
+    """Whether a finished attempt's directory holds enough unsaved work to be worth waiting for its worker."""
     if attempt.outcome is None or _has_final_copy(attempt):
         return False
     left = decode_report(attempt.report).left
-    if left is not None and left.is_lost:  # The worker had no room to keep the directory.
+    if left is not None and left.is_lost:  # The worker did not have the space to keep the directory.
         return False
     return directory.is_repaired or not directory.is_lost or attempt.ended_utc - directory.copied_utc > RECENT_S
 
@@ -276,11 +275,11 @@ def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState
     return replace(state, directories=(*state.directories, directory)[-DIRECTORIES_MAX:])
 
 
-# -- Other questions ---------------------------------------------------------------------------------------------------
+# -- Queries -----------------------------------------------------------------------------------------------------------
 
 
 def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
-    """The files that the latest attempt has returned, if any. Attempts whose command never started are skipped."""
+    """Return the files returned by the latest attempt, if any. Attempts whose command never started are skipped."""
     for attempt in reversed(attempts):
         files = decode_report(attempt.report).files
         if files is not None or attempt.origin is not None:
@@ -289,17 +288,17 @@ def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
 
 
 def origin_line(attempt: Attempt) -> str:
-    """What an attempt has started from, in words and with its number. Empty until its command has started."""
+    """Describe what an attempt resumed from, including its number. Empty until its command has started."""
     return attempt.origin.text.replace(ORIGIN_START, f"attempt {attempt.number}", 1) if attempt.origin else ""
 
 
 def copied_output(attempt: Attempt) -> str:
-    """The archive with the curves and the end of the output of an attempt, as of its last copy; empty if none."""
+    """Return the archive with an attempt's curves and output tail as of its last snapshot; empty if there is none."""
     return attempt.copies[-1].output if attempt.copies else ""
 
 
 def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
-    """The total run time of the earlier attempts of a task that resumes; 0 for any other task."""
+    """Return the total run time of a `resume` task's earlier attempts, or 0 for any other task."""
     if len(attempts) <= 1 or not spec.resumes:
         return 0.0
     total_s = 0.0
@@ -310,17 +309,17 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
 
 
 def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
-    """Whether the task's row already shows for good if this uploaded copy is needed.
+    """Whether the task's row shows definitively if this uploaded snapshot is needed.
 
-    A worker uploads a copy before it reports it, so a copy that the row lacks may still be added. That is ruled out
-    once the attempt has reported its end, or once this copy or a newer one is recorded.
+    A worker uploads a snapshot before reporting it, so a snapshot missing from the row may still be added. That is
+    ruled out once the attempt has reported its outcome, or once this snapshot or a newer one is recorded.
     """
     for index, attempt in enumerate(attempts):
         if attempt.key(copy.task_id).fence != copy.fence:
             continue
         if attempt.outcome is not None and not attempt.is_presumed_lost:
             return True
-        if copy.is_result:  # The success of a lost attempt can decide its task at any later time.
+        if copy.is_result:  # A lost attempt's success can still decide its task at any later time.
             return False
         was_reported = any(own.number >= copy.number for own in attempt.copies)
         return was_reported or any(later.copies for later in attempts[index + 1 :])

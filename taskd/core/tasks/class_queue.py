@@ -1,12 +1,12 @@
-"""The ready tasks of one scheduling class, ordered by priority (higher first), then age.
+"""The ready tasks of one scheduling class, ordered by priority (highest first), then age.
 
-Only the head is in memory, so that a million waiting tasks take little more than their ids. Later tasks are spilled:
-they stay in memory until their rows are durable, and are then only on disk. When the head gets short, the next page is
-read.
+Only the head of the queue is in memory, so a million waiting tasks take little more space than their IDs. Later tasks
+are spilled: they stay in memory until their rows are durable, and are then only on disk. When the head runs low, the
+next page is read.
 
-    head (a heap of tasks)  <  coming (being read)  <  spilled (tasks, not durable yet), on disk (their ids alone)
+    head (a heap of tasks)  <  being read  <  spilled (tasks, not durable yet), on disk (IDs only)
 
-Age is the time of submission, then the id. A timed id packs both so that its bytes sort by age.
+Age is the submission time, then the ID. A timed ID packs both so that its bytes sort by age.
 """
 
 from __future__ import annotations
@@ -23,34 +23,32 @@ from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
-Rank = tuple[int, bytes]  # (-priority, timed id): smaller goes first.
+Rank = tuple[int, bytes]  # (-priority, timed ID): smaller goes first.
 
-GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale timed ids (of removed tasks) than this.
+GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale ranks (of removed tasks) than this.
 
 
 class History(NamedTuple):
-    """The node ids of the workers on which a task has gone wrong. The rules end at different times, so each has its own
-    set."""
+    """The node IDs of workers where a task had problems. Each rule expires separately, so each has its own set."""
 
     avoided: frozenset[int]
     lacking: frozenset[int] = frozenset()
     paused: frozenset[int] = frozenset()
-    awaited: int = 0  # the node id of the only worker that it may go to, or 0
+    awaited: int = 0  # the node ID of the only worker that it may run on, or 0
 
 
 class Restriction(NamedTuple):
-    """What the tasks of a side queue have in common, in addition to their scheduling class: see
-    leader/placement_rules.py."""
+    """What the tasks in a side queue share besides their scheduling class. See leader/placement_rules.py."""
 
-    group: GroupKey  # a group that is ejected or paused somewhere, or whose need of memory is known; or empty
+    group: GroupKey  # a group that is ejected or paused somewhere, or whose memory need is known; or empty
     history: History | None
-    ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
-    has_estimate: bool = False  # of the memory that they need
-    memory_digits: int = 0  # the binary digits of `Record.memory_bytes`, so that similar needs share a queue
+    ancestor_workers: frozenset[int]  # node IDs of the workers running the tasks' ancestors
+    has_estimate: bool = False  # whether the tasks have a memory estimate
+    memory_digits: int = 0  # of `Record.memory_bytes`, so that similar needs share a queue
 
 
 class ClassQueue:
-    """The ready tasks of one scheduling class, in the order of their turn."""
+    """The ready tasks of one scheduling class, in dispatch order."""
 
     __slots__ = (
         "_being_read",
@@ -70,14 +68,14 @@ class ClassQueue:
         self.scheduling_class = scheduling_class
         self.restriction = restriction  # None unless this is a side queue
         self.parked_by: Cap | None = None
-        self.had_worker = False  # whether a worker has been found that could run its tasks
+        self.had_worker = False  # whether a worker that could run its tasks was ever found
         self._window = window
         self._heap: list[Rank] = []
-        self._head_tasks: dict[bytes, Task] = {}  # the tasks of the head, by timed id
+        self._head_tasks: dict[bytes, Task] = {}  # by timed ID
         self._head_bound: Rank | None = None  # no task outside the head ranks before this
-        self._being_read: dict[bytes, int] = {}  # for each timed id whose task is being read: the negated priority
-        self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by timed id
-        # The timed ids of tasks that are only on disk, by negated priority; no set is empty.
+        self._being_read: dict[bytes, int] = {}  # timed ID -> negated priority
+        self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by timed ID
+        # The timed IDs of tasks that are only on disk, by negated priority. No set is empty.
         self._on_disk: dict[int, PackedSet] = {}
 
     def __len__(self) -> int:
@@ -86,7 +84,7 @@ class ClassQueue:
 
     @property
     def has_estimate(self) -> bool:
-        """Whether this is a side queue of tasks with an estimate of their memory."""
+        """Whether this is a side queue of tasks that have a memory estimate."""
         return self.restriction is not None and self.restriction.has_estimate
 
     @property
@@ -96,7 +94,7 @@ class ClassQueue:
 
     @property
     def needs_refill(self) -> bool:
-        """Whether the head is short, and more tasks wait outside it."""
+        """Whether the head is running low and more tasks are waiting outside it."""
         return self._head_bound is not None and not self._being_read and len(self._head_tasks) <= self._window // 4
 
     @property
@@ -105,7 +103,7 @@ class ClassQueue:
         return bool(self._spilled)
 
     def head(self) -> Rank | None:
-        """The rank of the task that goes first, or None where none is ready."""
+        """Return the rank of the first task, or None if no task is ready."""
         heap = self._heap
         while heap:
             _, timed_id = heap[0]
@@ -115,9 +113,9 @@ class ClassQueue:
         return None
 
     def first(self) -> Task | None:
-        """The task that goes first, or None where none is ready."""
+        """Return the first task, or None if no task is ready."""
         heap = self._heap
-        while heap:  # As in `head`, without the call: every task passes here.
+        while heap:  # `head`, inlined because this is a hot path.
             _, timed_id = heap[0]
             task = self._head_tasks.get(timed_id)
             if task is not None:
@@ -126,11 +124,11 @@ class ClassQueue:
         return None
 
     def in_memory(self) -> list[Task]:
-        """The tasks of the head, in no order."""
+        """Return the tasks in the head, unordered."""
         return list(self._head_tasks.values())
 
     def pop(self) -> Task:
-        """Remove and return the task that goes first. The queue must have a ready task."""
+        """Remove and return the first task. The queue must have a ready task."""
         while True:
             _, timed_id = heappop(self._heap)
             task = self._head_tasks.pop(timed_id, None)
@@ -138,7 +136,7 @@ class ClassQueue:
                 return task
 
     def push(self, task: Task) -> None:
-        """Add a task: to the head, or to the spilled tasks if its turn comes after a task outside the head."""
+        """Add a task to the head, or spill it if it ranks after a task outside the head."""
         rank = rank_of(task)
         _, timed_id = rank
         if self._head_bound is not None and rank > self._head_bound:
@@ -155,7 +153,7 @@ class ClassQueue:
         if self._spilled.pop(timed_id, None) is not None:
             return
         del self._head_tasks[timed_id]
-        # The task's heap item stays until it reaches the top, or until such items outnumber the others.
+        # The stale heap item stays until it reaches the top, or until stale items outnumber the others.
         if len(self._heap) > GARBAGE_MIN + 2 * len(self._head_tasks):
             self._heap = [rank for rank in self._heap if rank[1] in self._head_tasks]
             heapify(self._heap)
@@ -172,7 +170,7 @@ class ClassQueue:
         self._head_bound = ranks[keep]
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Remove spilled tasks that are on disk from memory; return them."""
+        """Drop spilled tasks that are durable from memory, and return them."""
         evicted = {timed_id: task for timed_id, task in self._spilled.items() if is_durable(task.id)}
         for timed_id, task in evicted.items():
             del self._spilled[timed_id]
@@ -188,7 +186,7 @@ class ClassQueue:
             self._head_bound = (-priority, first)
 
     def _on_disk_set(self, minus_priority: int) -> PackedSet:
-        """The set of the timed ids on disk that have this negated priority. It is created if it is missing."""
+        """Return the set of on-disk timed IDs with this negated priority, creating it if necessary."""
         packed = self._on_disk.get(minus_priority)
         if packed is None:
             packed = self._on_disk[minus_priority] = PackedSet(TIMED_ID_BYTES)
@@ -212,10 +210,10 @@ class ClassQueue:
         return True
 
     def next_page(self, count_max: int) -> list[bytes]:
-        """Choose the next tasks to read from disk, and return their timed ids. The caller passes the tasks to
-        `on_page_read`.
+        """Choose the next tasks to read from disk and return their timed IDs.
 
-        If the next tasks are spilled, and so still in memory, they move to the head at once and the result is empty.
+        The caller passes the tasks to `on_page_read`. If the next tasks are spilled, and thus still in memory, they
+        move to the head immediately and the result is empty.
         """
         bound = self._first_spilled() if self._spilled else None
         self._being_read = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
@@ -227,7 +225,7 @@ class ClassQueue:
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Take in a page read from disk; return the tasks that are still needed."""
+        """Add a page read from disk to the head, and return the tasks that were still needed."""
         needed = []
         for task in tasks:
             rank = rank_of(task)
@@ -243,7 +241,7 @@ class ClassQueue:
         return needed
 
     def _first_on_disk(self) -> Rank:
-        """The rank of the first task that is only on disk. There must be such a task."""
+        """Return the rank of the first task that is only on disk. There must be one."""
         minus_priority = min(self._on_disk)
         return minus_priority, self._on_disk[minus_priority].first() or b""
 
@@ -251,7 +249,7 @@ class ClassQueue:
         return min(map(rank_of, self._spilled.values()))
 
     def _unspill(self) -> None:
-        """Move spilled tasks back to the head, as far as they rank before all tasks on disk, and update `_head_bound`.
+        """Move spilled tasks back to the headwhile they rank before all tasks on disk, and update `_head_bound`.
 
         Must not be called while a page is being read.
         """
@@ -271,7 +269,7 @@ class ClassQueue:
     # -- Queries -------------------------------------------------------------------------------------------------------
 
     def count_before(self, rank: Rank) -> int:
-        """How many waiting tasks go before this rank. Takes time in proportion to the tasks in memory."""
+        """Count the waiting tasks ahead of this rank. Takes time linear in the number of tasks in memory."""
         # The heap still has the ranks of removed tasks, and may have a rank twice.
         earlier = {other for other in self._heap if other < rank}
         count = sum(1 for _, timed_id in earlier if timed_id in self._head_tasks)
@@ -286,8 +284,7 @@ class ClassQueue:
         return count
 
     def ready_since_utc(self) -> float | None:
-        """Since when the task that has waited longest is ready, UTC. For tasks that are only on disk, this is the time
-        of their submission."""
+        """Return when the longest-waiting task became ready. For tasks only on disk, the submission time is used."""
         times = [task.changed_s for task in chain(self._head_tasks.values(), self._spilled.values())]
         for packed in self._on_disk.values():
             if oldest := packed.first():
@@ -297,5 +294,5 @@ class ClassQueue:
 
 
 def rank_of(task: Task) -> Rank:
-    """The sort key of a task in its class queue."""
+    """Return a task's sort key in its class queue."""
     return (-task.spec.priority, timed_id_of(task.spec.submitted_s, task.id))

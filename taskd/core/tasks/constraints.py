@@ -1,5 +1,8 @@
-"""Constraints on labels: `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (has that label), `!key`
-(has not), `key|other` (has one of these labels), and `key>=2.28` (for versions, whole numbers and sizes)."""
+"""Parses and evaluates constraints on worker labels.
+
+The forms are `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (has the label), `!key` (does not have
+it), `key|other` (has either label), and `key>=2.28` (for versions, integers and sizes).
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,16 @@ from taskd.util.formats.sizes import size_bytes
 
 Operator = Literal["=", "!=", ">=", "in", "not in", "has", "lacks"]
 
-VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
-FILES_LABEL = "files"  # The label of workers that can reach the files at the leader.
+VALUES_MAX = 64  # The maximum number of values in one `key in a,b` constraint.
+FILES_LABEL = "files"  # Set on workers that can reach the leader's file store.
 EXEC_LABEL = "exec"  # A worker with the value EXEC_OFF allows no streams into its tasks.
 EXEC_OFF = "off"
-SOFTWARE_LABEL = "software."  # The prefix of the label for each software that a worker has.
-PYTHON_LABEL = "python."  # The prefix of the label for each Python version that a worker has.
+SOFTWARE_LABEL = "software."  # Label prefix for each piece of software that a worker has.
+PYTHON_LABEL = "python."  # Label prefix for each Python version that a worker has.
 GPU_MODEL_LABEL = "gpu.model"
 GPU_MEMORY_LABEL = "gpu.memory"
 RANGE_SIGN = ".."  # A worker whose GPUs differ in size has a label such as 24GiB..48GiB.
-MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a worker. It does not fulfil `!=`.
+MIXED = "(mixed)"  # The value of a label that differs among a worker's GPUs. It does not satisfy `!=`.
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
 _CONSTRAINT = re.compile(
@@ -36,7 +39,7 @@ _FORMS = "write key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not
 
 
 class Constraint(Struct, frozen=True):
-    """What one label of a worker must be. `values` holds one value for a sign, none for `has` and `lacks`."""
+    """A requirement on a worker label. `values` has one value for a comparison, and none for `has` and `lacks`."""
 
     key: str
     op: Operator
@@ -44,7 +47,7 @@ class Constraint(Struct, frozen=True):
 
     @property
     def keys(self) -> list[str]:
-        """The labels that the constraint is about. Only `has` can name several."""
+        """The labels that the constraint tests. Only `has` can test several."""
         return self.key.split("|")
 
     @property
@@ -62,7 +65,7 @@ class Constraint(Struct, frozen=True):
 
 
 def parse(text: str) -> Constraint:
-    """Read a constraint. Raises ValueError with a text that says what is wrong and what is allowed."""
+    """Parse a constraint. Raises ValueError with a message that says what is wrong and what is allowed."""
     stripped = text.strip()
     if not stripped.isprintable():
         raise ValueError(f"the constraint {text!r} contains unprintable characters")
@@ -94,7 +97,7 @@ def _negates_comparison(found: re.Match[str]) -> bool:
 
 
 def parse_new(text: str) -> Constraint:
-    """Like `parse`, but also raises ValueError if the memory of GPUs is compared with anything but a size."""
+    """Like `parse`, but also raise ValueError if GPU memory is compared with anything but a size."""
     constraint = parse(text)
     if constraint.key == GPU_MEMORY_LABEL and any(_size_range(value) is None for value in constraint.values):
         raise ValueError(f"{text!r} needs a size with a unit, as in '{GPU_MEMORY_LABEL}>=40GiB'")
@@ -111,8 +114,7 @@ def _parse_values(text: str, listed: str) -> tuple[str, ...]:
 
 
 def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether a worker with these labels meets the constraint. A worker without the label fulfils only `!=`,
-    `not in` and `!key`."""
+    """Whether these labels satisfy the constraint. A missing label satisfies only `!=`, `not in` and `!key`."""
     value = labels.get(constraint.key)
     match constraint.op:
         case "has":
@@ -138,10 +140,7 @@ def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> 
 
 
 def _is_at_least(value: str, least: str) -> bool:
-    """Whether a label's value is at least `least`.
-
-    They are compared as sizes if `least` has a unit, else as versions.
-    """
+    """Whether a label value is at least `minimum`, compared as sizes if `minimum` has a unit, else as versions."""
     least_bytes = _size(least)
     if least_bytes is None:
         return _version_numbers(value) >= _version_numbers(least)
@@ -152,7 +151,7 @@ def _is_at_least(value: str, least: str) -> bool:
 def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
     """Whether the range of a worker's GPU memory sizes meets a constraint with `=`, `in`, `!=` or `not in`.
 
-    Equality needs exactly this range. Inequality needs each named size to start outside the range.
+    Equality needs exactly this range. Inequality needs each requested size to start outside the range.
     """
     named = [found for found in map(_size_range, constraint.values) if found is not None]
     if constraint.op in ("=", "in"):
@@ -161,7 +160,7 @@ def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
 
 
 def _size_range(value: str) -> range | None:
-    """The bytes that a size or a range of sizes stands for. None for any other text."""
+    """Parse a size or a range of sizes into a range of bytes. Returns None for any other text."""
     first, _, last = value.partition(RANGE_SIGN)
     least = _size(first)
     most = _size(last or first)
@@ -171,7 +170,7 @@ def _size_range(value: str) -> range | None:
 
 
 def _size(text: str) -> int | None:
-    """The bytes of a number with a unit. None for any other text."""
+    """Parse a number with a unit into bytes. Returns None for any other text."""
     if not text[:1].isdecimal() or not text[-1].isalpha():
         return None
     try:
@@ -181,7 +180,7 @@ def _size(text: str) -> int | None:
 
 
 def _version_numbers(version: str) -> list[int]:
-    """The numbers of a version, such as [2, 28] for "2.28". Empty for any other text."""
+    """Split a version into numbers, such as [2, 28] for "2.28". Returns an empty list for any other text."""
     return list(map(int, version.split("."))) if _VERSION.fullmatch(version) else []
 
 

@@ -1,7 +1,7 @@
-"""How many tasks are unfinished: by queue and state, by owner, and by scheduling class. Updated as tasks move, because
-counting millions takes too long.
+"""Counts unfinished tasks by queue and state, by owner, and by scheduling class.
 
-The *weight* of a scheduling class is how much it counts towards the limit on classes (see scheduling_class.py).
+The counts are updated incrementally, because counting millions of tasks takes too long. A scheduling class's weight is
+how much it counts toward the class limit (see scheduling_class.py).
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from collections.abc import Collection
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key, weight_of
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
-QUEUES_KEPT = 1024  # Empty queues are only forgotten when there are this many queues.
+QUEUES_KEPT = 1024  # Empty queues are pruned only once there are this many queues.
 
-OfQueue = list[int]  # The number of tasks of one queue in each state, indexed by state.
+OfQueue = list[int]  # One queue's task counts, indexed by state.
 
-TEXT_OVERHEAD_BYTES = 120  # What Python needs for a key and a number in a dict, without the characters.
+TEXT_OVERHEAD_BYTES = 120  # Python's overhead for a string key and a number in a dict, excluding the characters.
 
 
 class Counts:
-    """The numbers of unfinished tasks."""
+    """Counters of unfinished tasks."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -28,8 +28,8 @@ class Counts:
         self.scheduling_classes: dict[SchedulingClassKey, int] = {}
         self.weight = 0  # the total weight of all scheduling classes
         self.arrays: Counter[str] = Counter()  # the number of unfinished arrays, by owner
-        self.items_bytes: Counter[str] = Counter()  # the size of the items of arrays, by owner
-        # The number of unfinished children, by owner and parent id; never zero.
+        self.items_bytes: Counter[str] = Counter()  # the total size of array items, by owner
+        # The number of unfinished children, by owner and parent ID; never zero.
         self.children: dict[tuple[str, bytes], int] = {}
         self._owners: dict[str, int] = {}  # the number of tasks of each owner; never zero
         self._classes_by_owner: dict[str, set[SchedulingClassKey]] = {}
@@ -38,7 +38,7 @@ class Counts:
         self._queues_max = QUEUES_KEPT
 
     def add(self, state: TaskState, spec: TaskSpec, number: int = 1) -> None:
-        """Add `number` tasks of one scheduling class. A negative number removes tasks."""
+        """Add `delta` tasks of one scheduling class. A negative delta removes tasks."""
         self.of(spec.queue)[state] += number
         self.total += number
         owner = spec.owner
@@ -79,29 +79,29 @@ class Counts:
             self.items_bytes.pop(owner, None)
 
     def of_owner(self, owner: str) -> int:
-        """How many unfinished tasks this owner has."""
+        """Return this owner's number of unfinished tasks."""
         return self._owners.get(owner, 0)
 
     def classes_of(self, owner: str) -> Collection[SchedulingClassKey]:
-        """The scheduling classes of this owner's unfinished tasks."""
+        """Return the scheduling classes of this owner's unfinished tasks."""
         return self._classes_by_owner.get(owner, ())
 
     def weight_of(self, owner: str) -> int:
-        """The total weight of this owner's scheduling classes."""
+        """Return the total weight of this owner's scheduling classes."""
         return self._weights[owner]
 
     def of(self, queue: str) -> OfQueue:
-        """The counts of a queue by state. Code that moves a task changes them directly."""
+        """Return a queue's counts by state. Callers update the list in place when a task changes state."""
         found = self._queues.get(queue)
         if found is None:
-            if len(self._queues) >= self._queues_max:  # Forget the empty queues.
+            if len(self._queues) >= self._queues_max:  # Prune empty queues.
                 self._queues = {name: counts for name, counts in self._queues.items() if any(counts)}
                 self._queues_max = max(QUEUES_KEPT, 2 * len(self._queues))
             found = self._queues[queue] = [0] * (max(TaskState) + 1)
         return found
 
     def as_dict(self) -> dict[tuple[str, str], int]:
-        """The counts that are not zero, by state and queue. Arrays are left out: their entries are counted."""
+        """Return the nonzero counts by (state, queue). Arrays are excluded, because their tasks are counted."""
         result = Counter[tuple[str, str]]()
         for queue, counts in self._queues.items():
             for state, count in enumerate(counts):
@@ -111,7 +111,7 @@ class Counts:
 
 
 def items_bytes_of(spec: TaskSpec) -> int:
-    """What the items of an array and the paths of their files take in memory; 0 for other tasks."""
+    """Return the memory used by an array's items and per-task file paths, or 0 for other tasks."""
     if spec.array is None:
         return 0
     texts = [text for name, offsets in spec.array.archives.items() for text in (name, *offsets)]

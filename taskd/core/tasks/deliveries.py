@@ -1,6 +1,6 @@
-"""The bound on the results that wait on one worker. The leader and the worker both apply it (decision 0090).
+"""Limits the pending result uploads on one worker. Both the leader and the worker enforce it (decision 0090).
 
-A *delivery* is an attempt whose command has ended, and whose result files are still being uploaded.
+A delivery is an attempt whose command has exited, and whose result files are still being uploaded.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from taskd.protocol.messages import AttemptProgress
 
 
 def owners_at_bound(deliveries: Iterable[tuple[str, AttemptProgress | None]], slots: int) -> set[str]:
-    """The owners who may not start another task with `fetch` on a worker, because their results are piling up there.
+    """Return the owners who may not start another `fetch` task on a worker, because their results are piling up.
 
-    That is the case if an owner has more deliveries than the worker has slots, or if one of them waits for room in the
-    file store. `deliveries` has the owner and the progress of each delivery on that worker.
+    That is the case if an owner has more deliveries than the worker has slots, or if one of them is waiting for space
+    in the file store. `deliveries` holds the owner and progress of each delivery on that worker.
     """
     counts = Counter[str]()
     owners = set()

@@ -1,4 +1,4 @@
-"""How much new tasks need of each bound that owners share."""
+"""Measures how much of each shared limit new tasks would use."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from taskd.core.tasks.spec import TaskSpec
 
 
 class Demand(Struct, frozen=True):
-    """The demand of one owner. Only administrators submit tasks of several owners together, by a retry. The owner of
-    the first task then stands for all."""
+    """How much of each shared limit one owner's new tasks would use.
+
+    Only an administrator's retry can submit tasks of several owners together. All are then charged to the first task's
+    owner.
+    """
 
     owner: str
     tasks: int = 0
     scheduling_classes: frozenset[SchedulingClassKey] = frozenset()
     arrays: int = 0
     items_bytes: int = 0
-    job_entries: int = 0  # the number of entries in arrays of Slurm jobs; each entry takes a job number
+    job_entries: int = 0  # tasks in Slurm job arrays; each takes a job number
 
     def __add__(self, other: Demand) -> Demand:
         return Demand(
@@ -35,8 +38,9 @@ class Demand(Struct, frozen=True):
         )
 
     def without(self, part: Demand) -> Demand:
-        """What is left after a part was accepted. The scheduling classes stay, because later parts may have them
-        too."""
+        """Return the demand left after `part` was accepted. Scheduling classes remain, since later parts may
+        use them.
+        """
         return Demand(
             self.owner,
             self.tasks - part.tasks,
@@ -48,7 +52,7 @@ class Demand(Struct, frozen=True):
 
 
 def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
-    """Add up what these new tasks need of each bound."""
+    """Sum up how much of each limit these new tasks would use."""
     scheduling_classes = frozenset(map(class_key, specs))
     arrays = [spec for spec in specs if spec.array is not None]
     if not arrays:

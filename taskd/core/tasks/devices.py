@@ -1,7 +1,7 @@
 """Packs tasks onto devices: GPUs, and other resources that a worker lists by name.
 
 A task takes either whole devices or a share of one device, and the shares of a device never exceed it. The worker picks
-the devices. The leader runs the same algorithm, so that it sends only tasks that fit. Amounts are in thousandths.
+the devices. The leader runs the same algorithm, so that it sends only tasks that fit. Amounts are in milli-units.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class DeviceLoads:
         self.used = {resource: dict.fromkeys(names, 0) for resource, names in offered.items()}
 
     def add(self, amounts: Mapping[str, int], devices: DeviceNames, sign: int = 1) -> None:
-        """Count (`sign` 1) or uncount (-1) a task that asks for `amounts`. Devices that are not offered are ignored."""
+        """Add (`sign` 1) or remove (-1) the load of a task that requests `amounts`. Devices not offered are ignored."""
         for resource, names in devices.items():
             used = self.used.get(resource, {})
             for name in names:
@@ -52,7 +52,7 @@ class DeviceLoads:
         return picked
 
     def shortfall(self, resource: str, amount: int) -> int:
-        """The least amount that other tasks must free before `amount` fits. 0 for a resource without devices."""
+        """Return the minimum that other tasks must free before `amount` fits, or 0 for a resource without devices."""
         if resource not in self.used:
             return 0
         count = _device_count(amount)
@@ -63,17 +63,17 @@ class DeviceLoads:
 
 
 def share_of(amount: int) -> int:
-    """How much a task that asks for `amount` takes of each of its devices."""
+    """Return how much of each of its devices a task that requests `amount` takes."""
     return min(amount, WHOLE_DEVICE)
 
 
 def variable_of(resource: str) -> str:
-    """The environment variable that lists an attempt's devices of this resource, separated by commas."""
+    """Return the environment variable that lists an attempt's devices for this resource, comma-separated."""
     return "TASKD_RESOURCE_" + re.sub(r"\W", "_", resource).upper()
 
 
 def devices_of(spec: TaskSpec) -> DeviceNames:
-    """The devices that the worker has recorded in the environment of an attempt."""
+    """Return the devices that the worker recorded in an attempt's environment."""
     listed = {resource: spec.env.get(variable_of(resource)) for resource in spec.resources}
     return {resource: tuple(names.split(",")) for resource, names in listed.items() if names}
 

@@ -1,6 +1,6 @@
-"""Which finished tasks are notable, and so stay listed for a year instead of `finished_age_max`.
+"""Decides which finished tasks are retained for a year instead of `finished_age_max`.
 
-The row of a task has this as a mark, `notability`. The mark of an array stands for its entries. See
+The retention mark is stored in the row's `notability` column. An array's mark also covers its tasks. See
 docs/decisions/0113-retention-and-eviction.md.
 """
 
@@ -12,16 +12,16 @@ from taskd.core.tasks.spec import Attempt, Record, TaskSpec, decode_report
 from taskd.protocol.messages import CommitId, Term
 
 HISTORY_S = 365 * 86_400.0
-HISTORY_ROWS_MAX = 100_000  # for each owner
+HISTORY_ROWS_MAX = 100_000  # per owner
 NOTABLE_RUN_S = 60.0
-# The values of `TaskRow.notability`. If an owner has too many notable tasks, those with files stay.
+# Values of `TaskRow.notability`. If an owner has too many retained tasks, those with files take precedence.
 ORDINARY = 0
 WITHOUT_FILES = 1
 HAS_FILES = 2
 
 
 class NotableRow(Struct, frozen=True, array_like=True, gc=False):
-    """The columns of a TaskRow that decide how long it stays notable."""
+    """The TaskRow columns that determine how long a task is retained."""
 
     id: bytes
     owner: str
@@ -37,9 +37,9 @@ class NotableRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
-    """Classify a task that has ended at the UTC time `finished_s`: HAS_FILES, WITHOUT_FILES or ORDINARY.
+    """Return HAS_FILES, WITHOUT_FILES or NOT_RETAINED for a task that finished at the UTC time `finished_s`.
 
-    Only commands and arrays can be notable: by producing files, by running long, or by having a name to fetch files by.
+    Only commands and arrays are retained: for producing files, running long, or having a name to fetch files by.
     """
     if spec.is_from_schedule:
         return ORDINARY
@@ -51,13 +51,13 @@ def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
         return HAS_FILES
     else:
         run_s = sum(attempt.ended_utc - attempt.started_utc for attempt in record.attempts if attempt.started_utc)
-    # If this task were purged, `taskd fetch NAME` would silently get the files of an older task with its name.
+    # If this task were purged, `taskd fetch NAME` would silently get the files of an older task with that name.
     is_fetched_by_name = bool(spec.name) and spec.returns_files
     return WITHOUT_FILES if run_s >= NOTABLE_RUN_S or is_fetched_by_name else ORDINARY
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
-    """Whether an attempt has returned or left files, or may have repaired those of another task."""
+    """Whether an attempt returned or left files, or may have repaired another task's files."""
     report = decode_report(attempt.report)
     if spec.exec_of is not None and spec.exec_of.fence:
         return not report.has_changed_no_file

@@ -1,6 +1,6 @@
-"""A sorted set of byte strings of one length that needs little more memory than the strings.
+"""A memory-efficient sorted set of fixed-length byte strings.
 
-The set holds the ids of millions of tasks that are only on disk. A dict of ids needs ten times as much memory.
+It holds the IDs of millions of tasks that are only on disk. A dict of IDs would need ten times as much memory.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ CHUNK_ELEMENTS = 1024  # Elements in one chunk. An insertion in the middle moves
 
 
 class PackedSet:
-    """Elements of `width` bytes each, in the order of their bytes. Adding at the end is cheapest."""
+    """A sorted set of `width`-byte elements. Appending at the end is cheapest."""
 
     def __init__(self, width: int) -> None:
         self._width = width
@@ -34,7 +34,7 @@ class PackedSet:
         return chunk[at : at + self._width] == element
 
     def add(self, element: bytes) -> None:
-        """Add an element, unless it is there already."""
+        """Add an element, unless it is already present."""
         width = self._width
         chunks = self._chunks
         if not chunks or element > chunks[-1][-width:]:
@@ -88,7 +88,7 @@ class PackedSet:
         return all(map(lt, elements, successors))
 
     def discard(self, element: bytes) -> bool:
-        """Remove an element. Returns whether it was there."""
+        """Remove an element. Returns whether it was present."""
         if not self._chunks:
             return False
         index = self._chunk_of(element)
@@ -102,11 +102,11 @@ class PackedSet:
         return True
 
     def first(self) -> bytes | None:
-        """The smallest element."""
+        """Return the smallest element, or None if the set is empty."""
         return self._firsts[0] if self._firsts else None
 
     def starting_with(self, prefix: bytes, count: int, after: bytes = b"") -> list[bytes]:
-        """The smallest elements with this prefix, at most `count`, and only above `after` if that is given."""
+        """Return up to `count` of the smallest elements with this prefix, starting above `after` if it is given."""
         width = self._width
         low = after or prefix.ljust(width, b"\0")
         found: list[bytes] = []
@@ -136,7 +136,6 @@ class PackedSet:
         return found
 
     def count_below(self, element: bytes) -> int:
-        """How many elements are less than this one."""
         if not self._chunks:
             return 0
         index = self._chunk_of(element)
@@ -144,7 +143,7 @@ class PackedSet:
         return (before + self._offset_in(self._chunks[index], element)) // self._width
 
     def _update_after_removal(self, index: int) -> None:
-        """Update `_firsts` after a removal from this chunk, or drop the chunk if it is empty."""
+        """Update `_first_elements` after a removal from this chunk, or drop the chunk if it is empty."""
         chunk = self._chunks[index]
         if chunk:
             self._firsts[index] = bytes(chunk[: self._width])
@@ -152,11 +151,11 @@ class PackedSet:
             del self._chunks[index], self._firsts[index]
 
     def _chunk_of(self, element: bytes) -> int:
-        """Which chunk an element is in, or would be put into."""
+        """Return the index of the chunk that contains, or would contain, an element."""
         return max(0, bisect_right(self._firsts, element) - 1)
 
     def _offset_in(self, chunk: bytearray, element: bytes) -> int:
-        """The byte offset at which an element is in a chunk, or would be inserted."""
+        """Return an element's byte offset in a chunk, or the offset at which it would be inserted."""
         width = self._width
         low = 0
         high = len(chunk) // width
@@ -170,11 +169,12 @@ class PackedSet:
 
 
 def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None) -> dict[bytes, int]:
-    """Remove the first elements of several sets, ordered by the key of the set and then by element. Takes at most
-    `count_max` elements, and only those before `bound`. Returns them in order, each with the key of its set. Sets that
-    become empty are removed."""
+    """Remove up to `count_max` of the first elements before `bound`, ordered by set key and then by element.
+
+    Returns them in order, each mapped to its set's key. Sets that become empty are removed.
+    """
     taken: dict[bytes, int] = {}
-    for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.
+    for key in nsmallest(count_max, sets):  # No set is empty, and a user can create a million of them.
         packed = sets[key]
         count = count_max - len(taken)
         if bound is not None:

@@ -7,13 +7,13 @@ from msgspec import Struct
 
 
 class QueueSettings(Struct, frozen=True, omit_defaults=True):
-    """What administrators have set for a queue."""
+    """A queue's settings, as configured by administrators."""
 
     # None: no limit. `name` is the key in stored rows.
     max_concurrent: int | None = msgspec.field(default=None, name="at_once")
     paused: bool = False
-    priority: int = 0  # higher first, before everything else
-    rate: float | None = None  # the most tasks that are handed out in a second; None: no limit
+    priority: int = 0  # higher first; takes precedence over all other ordering
+    rate: float | None = None  # maximum tasks dispatched per second; None: no limit
 
     @property
     def may_stop_tasks(self) -> bool:

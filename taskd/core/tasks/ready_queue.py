@@ -1,8 +1,10 @@
-"""Ready tasks, grouped by scheduling class. Tasks of one class fit the same workers, so placement checks each class
-once, and not each task. class_queue.py orders the tasks of one class.
+"""Ready tasks, grouped by scheduling class.
 
-A task that must keep away from some workers moves to a side queue of its scheduling class, so that the tasks behind it
-can go to these workers. Side queues are small, and always in memory.
+Tasks of one class fit the same workers, so placement checks each class once instead of each task. class_queue.py orders
+the tasks within a class.
+
+A task that must avoid some workers moves to a side queue of its scheduling class, so that the tasks after it can still
+go to those workers. Side queues are small and always in memory.
 """
 
 from __future__ import annotations
@@ -15,25 +17,25 @@ from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass, S
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
-PAGE_TASKS = 1024  # The most tasks in one read. Loading them blocks the event loop for about 4 ms.
-# Classes without waiting tasks are only forgotten, with their mean durations, when there are this many classes.
+PAGE_TASKS = 1024  # Maximum tasks per read. Loading them blocks the event loop for about 4 ms.
+# Classes without waiting tasks (and their mean durations) are pruned only once there are this many classes.
 CLASSES_KEPT = 1024
-WINDOW_MIN = 64  # The smallest window: tasks of one class queue in memory.
+WINDOW_MIN = 64  # The minimum window: in-memory tasks per class queue.
 CLASS_QUEUES_USUAL = 16
-# When side queues reach these limits, a task stays in its class queue, and the tasks behind it wait until it starts.
+# When side queues reach these limits, a task stays in its class queue and blocks the tasks after it.
 SIDE_QUEUES_MAX = 256
-SIDE_TASKS_MAX = 20_000  # Tasks in all side queues together: enough for the unfinished entries of two large arrays.
+SIDE_TASKS_MAX = 20_000  # Across all side queues: enough for the unfinished tasks of two large arrays.
 
 
 class ReadyQueue:
     """All tasks that could run now if a worker had capacity.
 
-    A class queue with tasks is fresh or stuck. A stuck queue has found no capacity, and only tries workers that have
-    gained capacity since. So a long queue in front of busy workers costs no time. `window` is the most tasks of one
-    class queue in memory.
+    A non-empty class queue is either fresh or stuck. A stuck queue found no capacity, and only tries workers that have
+    gained capacity since, so a long queue in front of busy workers costs no time. `window` is the maximum number of
+    in-memory tasks per class queue.
 
-    A *parked* class queue is skipped altogether until its *cap* is lifted: a full or paused queue, a limit, or the lack
-    of any suitable worker.
+    A parked class queue is skipped entirely until its blocker is lifted: a full or paused queue, a limit, or the
+    absence of any suitable worker.
     """
 
     def __init__(self, window: int) -> None:
@@ -41,8 +43,8 @@ class ReadyQueue:
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
         self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
-        self.kept_until_utc: float | None = None  # UTC; until then tasks that must not run twice are kept back
-        # Parked class queues, by the queue or limit that stops them.
+        self.kept_until_utc: float | None = None  # until then, tasks that must not run twice are held back
+        # Parked class queues, by the queue or limit that blocks them.
         self.parked: dict[Cap, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
         # always prefetched at all workers. So beyond this load they only go to workers where it left a slot free.
@@ -51,16 +53,18 @@ class ReadyQueue:
         self._scheduling_classes: dict[SchedulingClassKey, SchedulingClass] = {}
         self._class_queues: dict[SchedulingClass, ClassQueue] = {}
         self._side_queues: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # no side queue is empty
-        self._side_queue_of: dict[bytes, ClassQueue] = {}  # by task id
+        self._side_queue_of: dict[bytes, ClassQueue] = {}  # by task ID
         self._classes_max = CLASSES_KEPT
 
     def class_of(self, spec: TaskSpec) -> SchedulingClass:
-        """The scheduling class of a spec. Equal classes are the same object. Raises ValueError for a damaged
-        constraint."""
+        """Return a spec's scheduling class. Equal classes are the same object.
+
+        Raises ValueError for an invalid constraint.
+        """
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
         if scheduling_class is None:
-            if len(self._scheduling_classes) >= self._classes_max:  # Forget the classes without waiting tasks.
+            if len(self._scheduling_classes) >= self._classes_max:  # Prune classes without waiting tasks.
                 in_use = self.waiting()
                 self._class_queues = {
                     scheduling_class: class_queue
@@ -79,12 +83,11 @@ class ReadyQueue:
 
     @property
     def _class_window(self) -> int:
-        """The window of one class queue. It shrinks as class queues are added, so that the total number of tasks in
-        memory stays about the same."""
+        """The window per class queue. It shrinks as queues are added, to keep the total in memory roughly constant."""
         return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // CLASS_QUEUES_USUAL)))
 
     def push(self, task: Task) -> None:
-        # A class that was empty for long may have been forgotten. It is then made again from the spec.
+        # A class that was empty for a long time may have been pruned, in which case it is rebuilt from the spec.
         if task.scheduling_class is None or task.scheduling_class not in self._class_queues:
             task.scheduling_class = self.class_of(task.spec)
         class_queue = self._class_queues[task.scheduling_class]
@@ -101,20 +104,22 @@ class ReadyQueue:
         return task
 
     def class_queue_of(self, task: Task) -> ClassQueue:
-        """The class queue or side queue in which a task waits."""
+        """Return the class queue or side queue in which a task is waiting."""
         assert task.scheduling_class is not None
         return self._side_queue_of.get(task.id, self._class_queues[task.scheduling_class])
 
     def remove(self, task: Task) -> None:
-        """Take out a task that waits, in memory."""
+        """Remove a waiting task that is in memory."""
         assert task.scheduling_class is not None
         class_queue = self._side_queue_of.pop(task.id, self._class_queues[task.scheduling_class])
         class_queue.remove(task)
         self._update_sets(class_queue)
 
     def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
-        """Move a task to the side queue for this restriction, or (None) back to the class queue of its scheduling
-        class. Returns that class queue, or None if side queues are full."""
+        """Move a task to the side queue for `restriction`, or back to its class queue if that is None.
+
+        Returns the destination queue, or None if the side queues are full.
+        """
         assert task.scheduling_class is not None
         if restriction is None:
             self.remove(task)
@@ -136,7 +141,7 @@ class ReadyQueue:
         return list(self._side_queues.values())
 
     def class_queues(self) -> list[ClassQueue]:
-        """All class queues, also empty ones."""
+        """Return all class queues and side queues, including empty ones."""
         return [*self._class_queues.values(), *self._side_queues.values()]
 
     def _update_sets(self, class_queue: ClassQueue) -> None:
@@ -146,7 +151,7 @@ class ReadyQueue:
             self.stuck.pop(class_queue, None)
             if class_queue.restriction is not None:
                 del self._side_queues[class_queue.scheduling_class, class_queue.restriction]
-            # Drop an empty queue from `parked` if it could otherwise stay there for ever (a suitable worker may never
+            # Drop an empty queue from `parked` if it could otherwise stay there forever (a suitable worker may never
             # come), or if it is a side queue, which is never reused.
             if class_queue.parked_by is not None and (
                 class_queue.parked_by == NO_WORKER or class_queue.restriction is not None
@@ -170,7 +175,7 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Remove spilled tasks that are on disk from memory; return them."""
+        """Drop spilled tasks that are durable from memory, and return them."""
         to_evict = self.to_evict
         self.to_evict = {}
         evicted = [task for class_queue in to_evict for task in class_queue.evict(is_durable)]
@@ -187,8 +192,10 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """The timed ids of the tasks to read next, by class queue, for `on_page_read`. At most `count_max` in all; the
-        remaining queues stay in `to_refill`."""
+        """Return the timed IDs to read next, by class queue, for `on_page_read`.
+
+        At most `count_max` are returned in total; the remaining queues stay in `to_refill`.
+        """
         pages = []
         while self.to_refill and count_max:
             class_queue = next(iter(self.to_refill))
@@ -201,7 +208,7 @@ class ReadyQueue:
         return pages
 
     def on_page_read(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Take in a page read from disk; return the tasks that are still needed."""
+        """Add a page read from disk to its queue, and return the tasks that were still needed."""
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
         came = class_queue.on_page_read(page, tasks)
@@ -209,7 +216,7 @@ class ReadyQueue:
         return came
 
     def oldest_utc(self) -> dict[str, float]:
-        """For each queue, since when the task that has waited longest is ready, UTC."""
+        """Return, for each queue, the UTC time at which its longest-waiting task became ready."""
         oldest: dict[str, float] = {}
         for class_queue in self.class_queues():
             queue = class_queue.scheduling_class.queue
@@ -231,15 +238,14 @@ class ReadyQueue:
             self.stuck[class_queue] = None
 
     def park(self, class_queue: ClassQueue, cap: Cap) -> None:
-        """Skip a class queue until `cap` (a queue, a limit or NO_WORKER) lets its tasks start again."""
+        """Skip a class queue until `blocker` (a queue, a limit or NO_WORKER) lets its tasks start again."""
         self.fresh.pop(class_queue, None)
         self.stuck.pop(class_queue, None)
         class_queue.parked_by = cap
         self.parked.setdefault(cap, {})[class_queue] = None
 
     def unpark(self, caps: Iterable[Cap]) -> None:
-        """Return to placement the class queues that these caps have parked, because their tasks may be able to start
-        now."""
+        """Unpark the class queues parked by these blockers, because their tasks may now be able to start."""
         if not self.parked:
             return
         for cap in caps:
@@ -257,7 +263,7 @@ class ReadyQueue:
             self._update_sets(class_queue)
 
     def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether tasks of this class are kept back, because they may have run and must not run twice."""
+        """Whether tasks of this class are held back, because they may have run already and must not run twice."""
         return self.kept_until_utc is not None and scheduling_class.runs_once
 
     def mark_fresh(self, scheduling_class: SchedulingClass) -> None:
@@ -268,13 +274,16 @@ class ReadyQueue:
             self.fresh[class_queue] = None
 
     def mark_all_fresh(self) -> None:
-        """Make all stuck class queues fresh, because the conditions of placement have changed."""
+        """Make all stuck class queues fresh, because placement conditions changed."""
         self.fresh |= self.stuck
         self.stuck.clear()
 
     def position(self, task: Task, compare: Callable[[SchedulingClass], int]) -> int:
-        """How many ready tasks come before this task. `compare` says which tasks of a class come first: all (above 0),
-        those of a better rank (0), or none (below 0)."""
+        """Count the ready tasks ahead of `task`.
+
+        `compare` says which tasks of a class are ahead: all (positive), those with a better rank (0), or none
+        (negative).
+        """
         rank = rank_of(task)
         count = 0
         for class_queue in self.class_queues():
@@ -286,18 +295,18 @@ class ReadyQueue:
         return count
 
     def first(self, scheduling_class: SchedulingClass) -> bytes:
-        """The id of the task of this scheduling class that goes first; empty if none is in memory."""
+        """Return the ID of this scheduling class's first task; empty if none is in memory."""
         task = self.first_task(scheduling_class)
         return task.id if task is not None else b""
 
     def first_task(self, scheduling_class: SchedulingClass) -> Task | None:
-        """The task of this scheduling class that goes first; None if none is in memory."""
+        """Return this scheduling class's first task, or None if none is in memory."""
         class_queues = [queue for queue in self._side_queues.values() if queue.scheduling_class is scheduling_class]
         class_queues.append(self._class_queues[scheduling_class])
         return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)
 
     def waiting(self) -> dict[SchedulingClass, int]:
-        """How many tasks wait, by scheduling class. Takes time in proportion to the number of scheduling classes."""
+        """Count the waiting tasks by scheduling class. Takes time linear in the number of classes."""
         counts = {
             scheduling_class: count
             for scheduling_class, class_queue in self._class_queues.items()

@@ -1,4 +1,4 @@
-"""Pure functions that decide whether and when a task is tried again."""
+"""Pure functions that decide whether and when a task is retried."""
 
 from __future__ import annotations
 
@@ -9,42 +9,44 @@ from random import Random
 from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record, TaskSpec, decode_report
 
 UNSTARTED_PER_LOSS = 10
-LOSSES_MAX = 20  # However long the attempts ran, unless `crash_limit` is higher.
+LOSSES_MAX = 20  # Regardless of how long the attempts ran, unless `crash_limit` is higher.
 LONG_RUN_S = 600.0  # A task that crashes its worker usually does so sooner.
-UNAVAILABLE_S_MAX = 600.0  # From this long after a task's first 503, each further 503 is a failure.
+UNAVAILABLE_S_MAX = 600.0  # This long after a task's first 503, each further 503 counts as a failure.
 UNAVAILABLE_DELAY_S_MAX = 30.0
 
 _UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE, Outcome.OK})
 
 
 def is_failure(outcome: Outcome | None) -> bool:
-    """Whether the task itself failed in an attempt: it was not lost or given back."""
+    """Whether the task itself failed in an attempt, as opposed to being lost or requeued."""
     return outcome is not None and outcome not in _UNCOUNTED
 
 
 def failures(record: Record) -> int:
-    """Attempts that count against `retries`."""
+    """Count the attempts that count against `retries`."""
     return sum(1 for attempt in without_duplicates(record) if is_failure(attempt.outcome))
 
 
 def without_duplicates(record: Record) -> list[Attempt]:
-    """The attempts, without those that were dispatched in place of one that was later adopted."""
+    """Return the attempts, excluding those dispatched to replace an attempt that was later adopted."""
     kept: list[Attempt] = []
     for attempt in record.attempts:
-        while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt behind its replacements.
+        while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt after its replacements.
             kept.pop()
         kept.append(attempt)
     return kept
 
 
 def forgives_unavailable(spec: TaskSpec, record: Record, now_utc: float) -> bool:
-    """Whether an HTTP 503 lets this task run again without using a retry. That holds only for a limited time."""
+    """Whether this task may run again after an HTTP 503 without using a retry. This holds only for a limited time."""
     return spec.on_lost != "fail" and _unavailable_for_s(record, now_utc) < UNAVAILABLE_S_MAX
 
 
 def unavailable_delay_s(record: Record, now_utc: float) -> float:
-    """Seconds to wait after a 503: as long as the task has been getting 503, so the delays double. A longer
-    `Retry-After` wins, up to the end of UNAVAILABLE_S_MAX."""
+    """Return the delay after a 503: as long as the task has been getting 503s, so that the delays double.
+
+    A longer `Retry-After` wins, capped at the remainder of UNAVAILABLE_S_MAX.
+    """
     elapsed_s = _unavailable_for_s(record, now_utc)
     wanted_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
     delay_s = max(wanted_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
@@ -52,7 +54,7 @@ def unavailable_delay_s(record: Record, now_utc: float) -> float:
 
 
 def _unavailable_for_s(record: Record, now_utc: float) -> float:
-    """The time since the first attempt that got a 503 was handed out; 0 if there is none."""
+    """Return the time since the first attempt that got a 503 was dispatched, or 0 if there is none."""
     for attempt in record.attempts:
         if attempt.outcome is Outcome.UNAVAILABLE:
             return max(0.0, now_utc - attempt.dispatched_utc)
@@ -60,18 +62,17 @@ def _unavailable_for_s(record: Record, now_utc: float) -> float:
 
 
 def is_lost_too_often(record: Record, crash_limit: int) -> bool:
-    """Whether the task may be the cause of its losses. Each long run starts the count for `crash_limit` again."""
+    """Whether the task is probably crashing its workers. Each long run resets the count for `crash_limit`."""
     attempts = without_duplicates(record)
     since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(attempts)))
     return losses(since_long_run) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
 
 
 def losses(attempts: Sequence[Attempt]) -> int:
-    """How many lost attempts count as evidence that the task crashes its workers.
+    """Count the lost attempts that are evidence that the task crashes its workers.
 
-    An attempt that had started counts fully. One that had not started counts a tenth: it was probably only waiting, but
-    it may have crashed the worker before its start was reported. An attempt that was given up in favour of another one
-    does not count.
+    An attempt that had started counts fully. One that had not counts a tenth: it was probably only waiting, but may
+    have crashed the worker before its start was reported. An attempt abandoned in favor of another does not count.
     """
     lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
     begun = sum(1 for attempt in lost if attempt.started_utc)
@@ -79,8 +80,10 @@ def losses(attempts: Sequence[Attempt]) -> int:
 
 
 def delay_s(backoff: Backoff, failure_count: int, random: Random) -> float:
-    """Seconds to wait after the n-th failure (from 1): exponential, bounded, spread by jitter so that tasks which
-    failed together do not come back together."""
+    """Return the delay after failure number `failure_count` (1-based): capped exponential backoff with jitter.
+
+    The jitter keeps tasks that failed together from retrying together.
+    """
     try:
         base_s = backoff.initial_s * backoff.factor ** (failure_count - 1)
     except OverflowError:

@@ -1,5 +1,7 @@
-"""A schedule as it is stored, and one run of it. A run is named by its moment, so two leaders that start it make one
-task."""
+"""Stored schedules and their runs.
+
+A run is identified by its scheduled time, so two leaders that both start it create only one task.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +16,19 @@ from taskd.protocol.messages import CommitId, MetadataRow, Role
 # Why a run is skipped. Any other reason is an error.
 MISSED = "it was missed"
 OVERLAPS = "the previous run had not ended"
-CLOCK_SLACK_S = 60.0  # The clock of an earlier leader may have been this many seconds ahead without harm.
+CLOCK_SLACK_S = 60.0  # An earlier leader's clock may be this far ahead without harm.
 
 NextAfter = Callable[[str, str, float], float | None]
-"""The first time (UTC) after a moment that fits a cron pattern in a time zone; None: there is none."""
+"""Returns the first UTC time after a timestamp that matches a cron pattern in a time zone, or None."""
 
 
 class Access(Struct, frozen=True, omit_defaults=True):
-    """How the request for a schedule was let in. The schedule is paused when this access ends."""
+    """How the request for a schedule was authenticated. The schedule is paused when this access is no longer valid."""
 
-    node_id: int  # where the request came in
+    node_id: int  # the node that received the request
     user: str
-    token: str = ""  # the id of a token of that node; empty if the request came through the node's socket
-    key: str = ""  # the id of the cluster key, if the schedule has the origin "worker"
+    token: str = ""  # the ID of a token on that node; empty if the request came through the node's socket
+    key: str = ""  # the cluster key's ID, if the schedule's origin is "worker"
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True):
@@ -42,28 +44,30 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
     ran_utc: float = msgspec.field(default=0.0, name="ran_s")  # the time of the last run before `since_utc`
-    origin: Role = "scheduler"  # the least trusted origin of all requests that have changed it
+    origin: Role = "scheduler"  # the least trusted origin of all requests that changed it
     access: Access | None = None
-    paused_because: str = ""  # why the leader has paused the schedule; otherwise empty
+    paused_because: str = ""  # why the leader paused the schedule; otherwise empty
 
     def is_in_future(self, dealt_utc: float, now_utc: float) -> bool:
-        """Whether the schedule cannot run because a clock was ahead. `dealt_utc` is the time of the last run that
-        started or was left out."""
+        """Whether the schedule cannot run because a clock was ahead.
+
+        `handled_utc` is the time of the last run that was started or skipped.
+        """
         return max(self.since_utc, dealt_utc) > now_utc + CLOCK_SLACK_S
 
     def next_after(self, moment_utc: float, find: NextAfter) -> float | None:
-        """The time of the first run after `moment_utc`; None if there is none. `find` evaluates cron patterns."""
+        """Return the time of the first run after `after_utc`, or None if there is none."""
         if self.cron:
             return find(self.cron, self.zone, moment_utc)
         return self.since_utc + (int(moment_utc - self.since_utc) // self.every_s + 1) * float(self.every_s)
 
 
 class ScheduledRun(Struct, frozen=True):
-    """One run of a schedule. `is_due`: its time has come; False for a run that a user has requested."""
+    """One run of a schedule. `is_due` is False for a run that a user triggered manually."""
 
     owner: str
     name: str
-    commit_id: CommitId  # the commit id of the schedule's row
+    commit_id: CommitId  # the commit ID of the schedule's row
     at_utc: float
     last_utc: float = 0.0  # the time of the previous run; 0 for none
     is_due: bool = True
@@ -73,9 +77,12 @@ decode_schedule = msgspec.json.Decoder(Schedule).decode
 
 
 def watermark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | MetadataRow) -> str:
-    """The name of a watermark of a schedule. "ran" holds the time of the last run. "dealt" holds the last time that ran
-    or was left out, and its value says why it was left out. Each change of a schedule starts new watermarks, because a
-    leader with a wrong clock may have set the old ones far ahead."""
+    """Return the name of one of a schedule's watermarks.
+
+    "ran" holds the time of the last run. "dealt" holds the last scheduled time that was run or skipped, and its value
+    says why it was skipped. Each change to a schedule starts new watermarks, because a leader with a wrong clock may
+    have set the old ones far ahead.
+    """
     term = schedule.commit_id.term
     lsn = schedule.commit_id.lsn
     return f"{term.epoch}-{term.node_id}-{lsn} {kind} {schedule.name}"

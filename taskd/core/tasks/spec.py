@@ -1,7 +1,7 @@
-"""The plain values that describe a task: the request (TaskSpec), its history (Record), and their enumerations.
+"""The value types that describe a task: the request (TaskSpec), its history (Record), and their enums.
 
-Times are UTC seconds since 1970, durations seconds, memory bytes. Resource amounts inside the core are integers in
-thousandths (`to_thousandths`), so that sums stay exact; memory too, in thousandths of a byte.
+Times are UTC seconds since 1970, durations are in seconds, and memory is in bytes. Inside the core, resource amounts
+(including memory) are integers in milli-units (`to_milli_units`), so that sums stay exact.
 """
 
 from __future__ import annotations
@@ -31,36 +31,36 @@ THOUSANDTHS_PER_UNIT = 1000  # The unit of a resource is one CPU, one GPU, one b
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
-# The length limit for an error's message, and for its traceback. A record keeps up to ten errors.
+# The length limit for an error's message and for its traceback. A record keeps up to ten errors.
 ERROR_TEXT_CHARS_MAX = 16 << 10
 # Prefixes of the variables in which a worker records an attempt's devices and inputs. It reads them after a restart.
 WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
-# All variables that a submission cannot set, because the worker does.
+# Variables that a submission cannot set, because the worker sets them.
 SET_BY_WORKER = re.compile(
     r"TASKD_(TASK_ID|ATTEMPT|FENCE|TASK_DIR|ERROR_FILE|RESULT_FILE|PROGRESS_FILE|WORKER)$|" + "|".join(WORKER_VARIABLES)
 )
-RESUME_GRACE_S = 60.0  # The default of `grace_s` for a task with `resume`.
-SERVICE_TIMEOUT_S = 600.0  # By default. Otherwise a frozen service would hold its calls and their slots forever.
-TERM_DELAY_PART = 0.25  # With `resume`, TERM waits for the end of a save for at most this part of `grace_s`.
-ORIGIN_START = "this attempt"  # The first words of `AttemptOrigin.text`.
-NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
-NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
-# The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
+RESUME_GRACE_S = 60.0  # The default `grace_s` for a `resume` task.
+SERVICE_TIMEOUT_S = 600.0  # The default. Without it, a hung service would hold its calls and their slots forever.
+TERM_DELAY_PART = 0.25  # With `resume`, SIGTERM waits up to this fraction of `grace_s` for a save to finish.
+ORIGIN_START = "this attempt"  # How `AttemptOrigin.text` starts.
+NOTIFY = "notify"  # The type and queue of notification tasks.
+NOTIFYING_MAX = 2  # The maximum `notify` tasks per worker. They take no slots.
+# How many attempts keep their report in the record; fewer if the reports are large (see bounds.py). Earlier attempts
 # keep only their outcome and times.
 REPORTS_KEPT = 10
-# Workers can return a task any number of times. In a record with more attempts than this, each return replaces an
+# Workers can reject a task any number of times. Once a record has more attempts than this, each rejection replaces an
 # earlier one by the same worker.
 RETURNS_KEPT = 50
 
 
 class TaskState(IntEnum):
-    """Where a task stands. The numbers are stored: never reuse one. From SUCCEEDED on a state is final."""
+    """A task's state. The values are stored: never reuse one. States from SUCCEEDED onward are final."""
 
-    SCHEDULED = 1  # waiting for its time
+    SCHEDULED = 1  # waiting for its start time
     WAITING = 2  # waiting for other tasks
     QUEUED = 3
-    OPEN = 4  # an array whose entries have not all ended
-    ASSIGNED = 5  # handed to a worker, not started
+    OPEN = 4  # an array with unfinished tasks
+    ASSIGNED = 5  # dispatched to a worker, not started
     RUNNING = 6
     RETRYING = 7  # waiting for its next attempt
     CANCELLING = 8  # a cancellation was requested, but an attempt is still open
@@ -77,13 +77,13 @@ class TaskState(IntEnum):
 
     @property
     def word(self) -> str:
-        """The name of the state, as users read and write it."""
+        """The state's user-facing name."""
         if self is TaskState.DEFERRED:
             return "waiting"
         return "running" if self is TaskState.OPEN else self.name.lower()
 
 
-# Aliases for hot paths: Python 3.11 takes as long for `TaskState.QUEUED` as for a call.
+# Aliases for hot paths: in Python 3.11, `TaskState.QUEUED` is as slow as a function call.
 (
     SCHEDULED, WAITING, QUEUED, OPEN, ASSIGNED, RUNNING, RETRYING, CANCELLING, DEFERRED, SUCCEEDED, FAILED, CANCELLED,
     TIMED_OUT, EXPIRED,
@@ -93,38 +93,38 @@ FAILED_STATES = frozenset({FAILED, TIMED_OUT, EXPIRED})  # What counts as a fail
 
 _ENDED = frozenset({SUCCEEDED, FAILED, TIMED_OUT})
 TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
-    # A task can go straight to SUCCEEDED: an attempt succeeds that was given up, or that a leader handed out early
+    # A task can go straight to SUCCEEDED if an abandoned attempt succeeds, or one that a leader dispatched early
     # because its clock was ahead.
     SCHEDULED: frozenset({QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     WAITING: frozenset({SCHEDULED, QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     OPEN: frozenset({SUCCEEDED, FAILED, CANCELLED}),
-    # To DEFERRED: a merge has closed the attempt of a task that must not run twice.
+    # To DEFERRED: a merge closed the attempt of a task that must not run twice.
     QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED, DEFERRED}),
-    # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the report of the start.
+    # Back to QUEUED: recalled before starting, or lost with a worker. A result can arrive before the start report.
     ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
     RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING, DEFERRED},
     DEFERRED: _ENDED | {QUEUED, RETRYING, CANCELLED},  # An adoption passes through QUEUED.
     RETRYING: frozenset({QUEUED, CANCELLED, SUCCEEDED}),
-    # A success that came first wins over the wish to cancel.
+    # A success that came first wins over the cancellation request.
     CANCELLING: frozenset({CANCELLED, SUCCEEDED}),
     **dict.fromkeys(FINAL, frozenset()),
 }
 
 
 class Outcome(IntEnum):
-    """How one attempt ended. The numbers are stored: never reuse one."""
+    """How an attempt finished. The values are stored: never reuse one."""
 
     OK = 0
     EXIT_NONZERO = 1
-    EXCEPTION = 2  # a handler raised, or an HTTP service answered with an error
-    SIGNAL = 3  # ended by a signal
+    EXCEPTION = 2  # a handler raised, or an HTTP service responded with an error
+    SIGNAL = 3  # killed by a signal
     OOM = 4  # killed because memory ran out
     TIMEOUT = 5
     LOST = 6  # its worker is gone
     SPAWN_FAILED = 7  # could not be started
-    PREEMPTED = 8  # taken back by the leader, or ended because its worker stops
-    RETURNED = 9  # Its worker could not start it, and none of its code has run.
-    UNAVAILABLE = 10  # Its service answered 503. That uses no retry, but the work may have begun.
+    PREEMPTED = 8  # recalled by the leader, or stopped because its worker is shutting down
+    RETURNED = 9  # Rejected: its worker could not start it, and none of its code ran.
+    UNAVAILABLE = 10  # Its service responded with 503. That uses no retry, but the work may have started.
 
     @property
     def word(self) -> str:
@@ -135,17 +135,19 @@ SECRET_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")  # ${NAME} in a
 
 
 class HttpCall(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A call to a microservice. The body is the task's params as JSON; the answer's JSON body is the result."""
+    """A call to a microservice. The request body is the task's params as JSON; the JSON response is the result."""
 
     url: str
     method: str = "POST"
     headers: dict[str, str] = {}
-    # Which answers count as success; by default 200-299.
+    # Which status codes count as success; by default 200-299.
     expect_status: tuple[int, ...] = ()
 
 
 class Backoff(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The wait before attempt n + 1: initial_s x factor^(n-1), at most max_s, give or take `jitter` (0..1) of it."""
+    """The delay before attempt n + 1: initial_s x factor^(n-1), capped at max_s, plus or minus `jitter` (0..1)
+    of it.
+    """
 
     initial_s: float = 1.0
     factor: float = 2.0
@@ -154,126 +156,128 @@ class Backoff(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
-    """What a task waits for: the task `id`, or the sweep of that array, has ended in a way that is allowed."""
+    """A dependency: the task `id` (or, for an array, its sweep) must finish in an allowed way."""
 
     id: bytes
-    allows_failure: bool = False  # A failure is any end but success, also a cancellation.
+    allows_failure: bool = False  # Anything but success counts as a failure, including cancellation.
     allows_success: bool = True
 
     def holds(self, has_succeeded: bool | None) -> bool:
-        """Whether this end fulfils the condition. None: the task was purged, so its end is unknown."""
+        """Whether this outcome satisfies the condition. None means that the task was purged, so it is unknown."""
         if has_succeeded is None:
             return self.allows_success and self.allows_failure
         return self.allows_success if has_succeeded else self.allows_failure
 
 
 class KeptCopy(Struct, frozen=True, array_like=True, gc=False):
-    """A copy from which an attempt can start."""
+    """A snapshot from which an attempt can start."""
 
     copy: CheckpointCopy
-    work_s: float  # the run time of all attempts that has led to it
+    work_s: float  # the total run time of the attempts that led to it
 
 
 class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
-    """The directory of an attempt, which its worker may still have."""
+    """An attempt's directory, which may still exist on its worker."""
 
-    fence: str  # the fencing token of the attempt
-    copied_utc: float  # By that worker's clock: the newest copy has as much work as the attempt had done by this time.
-    is_lost: bool  # The attempt was lost, perhaps by a power cut.
-    is_repaired: bool = False  # It may have changes by `taskd exec` that no copy has.
-    worker: int = 0  # node id
+    fence: str  # the attempt's fencing token
+    copied_utc: float  # The newest snapshot covers the attempt's work up to this time (worker's clock).
+    is_lost: bool  # The attempt was lost, perhaps in a power failure.
+    is_repaired: bool = False  # It may have `taskd exec` changes that are in no snapshot.
+    worker: int = 0  # node ID
 
 
 class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
-    """What the attempts of a task with `resume`, and of the tasks that it retries, have left: see checkpoints.py."""
+    """The state saved by the attempts of a `resume` task and of the tasks that it retries. See checkpoints.py."""
 
-    chain: bytes  # the id of the first of these tasks. It names the directory.
+    chain: bytes  # the ID of the first of these tasks, which is also the directory's name
     newest: KeptCopy | None = None
-    while_running: tuple[KeptCopy, ...] = ()  # the last copies of a program that was running well, newest first
-    fallback: KeptCopy | None = None  # one of those, if the next attempt has to start from it
-    has_fallen_back: bool = False  # An attempt has done so, and none has run for long since.
+    while_running: tuple[KeptCopy, ...] = ()  # the last snapshots of a healthy run, newest first
+    fallback: KeptCopy | None = None  # one of those, if the next attempt must start from it
+    has_fallen_back: bool = False  # An attempt used a fallback, and none has had a long run since.
     directories: tuple[UsedDirectory, ...] = ()  # those that are at least as new as `newest`
-    only_on: int = 0  # the node id of the worker that alone has the newest state; 0 if a copy will do
-    work_s: float = 0.0  # as in KeptCopy, for the newest directory
+    only_on: int = 0  # the node ID of the only worker with the newest state; 0 if a snapshot suffices
+    work_s: float = 0.0  # as in SavedSnapshot, for the newest directory
 
     @property
     def is_repaired(self) -> bool:
-        """Whether a directory may have changes by `taskd exec` that no copy has."""
+        """Whether a directory may have `taskd exec` changes that are in no snapshot."""
         return any(directory.is_repaired for directory in self.directories)
 
     @property
     def displaced_on(self) -> int:
-        """The node id of the worker whose directory has the state that the fallback abandons; 0 without a fallback."""
+        """The node ID of the worker whose directory holds the state that the fallback abandons; 0 without a
+        fallback.
+        """
         return self.directories[-1].worker if self.fallback is not None and self.directories else 0
 
     @property
     def copied_work_s(self) -> float:
-        """How many seconds of work the newest copy contains; 0 without a copy."""
+        """The seconds of work in the newest snapshot, or 0 if there is none."""
         return self.newest.work_s if self.newest is not None else 0.0
 
     @property
     def copies(self) -> list[KeptCopy]:
-        """All copies, newest first."""
+        """All snapshots, newest first."""
         return list(dict.fromkeys(filter(None, (self.newest, *self.while_running))))
 
     @property
     def archives(self) -> set[str]:
-        """The names of the archives that hold any of the copies."""
+        """The names of the archives that hold any of the snapshots."""
         return {name for kept in self.copies for name in kept.copy.archives}
 
 
 class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
-    """What a worker has chosen from a ResumeState, for one attempt."""
+    """The restore source that a worker chose from a ResumeState for one attempt."""
 
     chain: str  # in hexadecimal
     kind: OriginKind
     text: str
     directory: str = ""  # the fencing token of the attempt in whose directory this one continues
-    index: str = ""  # of the copy to restore. With `directory`, the next copy only builds on it.
+    index: str = ""  # of the snapshot to restore; with `directory`, only the base for the next snapshot
     packs: tuple[str, ...] = ()
     uncopied_s: float = 0.0  # see AttemptOrigin
     is_repaired: bool = False  # see UsedDirectory
-    is_fallback: bool = False  # The copy is older than the newest, so the directory that it displaces is unsaved work.
+    is_fallback: bool = False  # The snapshot is not the newest, so the directory that it displaces is unsaved work.
 
 
-# By the name of a stored file: for each path in it, the offset at which the tar archive of that path starts.
+# Stored file name -> path -> the offset in that file at which the path's tar archive starts.
 EntryArchives = dict[str, dict[str, int]]
 
 
 class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Many tasks of one kind. What differs between them is in tasks/arrays.py."""
+    """Describes an array of similar tasks. See tasks/arrays.py for how they differ."""
 
-    numbers: tuple[tuple[int, int], ...]  # the entry numbers, as ascending ranges that include both ends
-    # The most unfinished entries of the whole sweep; 0: no limit. `name` is the key in stored rows.
+    numbers: tuple[tuple[int, int], ...]  # ascending, inclusive
+    # The limit on unfinished tasks in the whole sweep; 0: no limit. `name` is the key in stored rows.
     max_concurrent: int = msgspec.field(default=0, name="at_once")
-    max_failures: int | None = None  # more failed entries than this end the array
-    # The entries' items, from number 1 on, in blocks. Each block is a compressed JSON list of up to 1,000 items.
+    max_failures: int | None = None  # more failed tasks than this stop the array
+    # The tasks' items, starting at index 1, in blocks. Each block is a compressed JSON list of up to 1,000 items.
     items: tuple[bytes, ...] = ()
     # The names of a command's parameters. If it has any, each item is a list of their values.
     names: tuple[str, ...] = ()
-    send: tuple[str, ...] = ()  # paths with placeholders: each entry gets the files that they name for it
-    # The archives of those paths. They are not compressed like the items, because the purge searches rows for names.
+    send: tuple[str, ...] = ()  # paths with placeholders that select each task's input files
+    # The archives for those paths. Unlike the items they are not compressed, because the purge searches rows for names.
     archives: EntryArchives = {}
-    sweep: bytes = b""  # for a retry: the id of the first array
-    inherited: dict[int, ResumeState] = {}  # for a retry with `resume`: `FilesSpec.inherited` by the entry's number
+    sweep: bytes = b""  # for a retry: the ID of the first array
+    inherited: dict[int, ResumeState] = {}  # for a `resume` retry: `FilesSpec.inherited` by index
 
 
 class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Which entry of an array a task is."""
+    """Identifies a task's place in its array."""
 
     array: bytes
     number: int
-    item: str = ""  # the entry's item, if the task is a command
-    array_job_number: int = 0  # the `job_number` of the array
-    parameters: dict[str, str] = {}  # the entry's values, if its array has `names`
+    item: str = ""  # only for a command
+    array_job_number: int = 0  # the array's `job_number`
+    parameters: dict[str, str] = {}  # only if the array has `names`
 
     def variables(self) -> dict[str, str]:
-        """The environment variables by which a task knows which entry it is."""
+        """Return the environment variables that tell an array task its array, index and item."""
         return {"TASKD_ARRAY_ID": id_text(self.array), "TASKD_INDEX": str(self.number), "TASKD_ITEM": self.item}
 
 
 class LocalPackage(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A directory of the project that is installed into its environment for each attempt."""
+    """A project directory that is installed into the environment for each attempt."""
 
     path: str = ""  # relative to the root
     is_editable: bool = False
@@ -289,30 +293,30 @@ class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # Empty: the project has no environment, and the fields below are not used.
     environment: str = ""
     packages: int = 0  # how many packages the environment has, for messages
-    pythons: tuple[str, ...] = ()  # the versions of Python that fit, such as "3.11"; the preferred one first
+    pythons: tuple[str, ...] = ()  # compatible Python versions, such as "3.11", in order of preference
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
     local_packages: tuple[LocalPackage, ...] = ()
     wheelhouse: str = ""  # the key in `FilesSpec.data` of the only source of packages. Empty: the worker's index
     list_directory: str = ""  # where uv runs and looks for its settings, relative to the root
-    processors: tuple[str, ...] = ()  # those for which the list holds, such as "x86_64". Empty: any
-    glibc: str = ""  # Only for a conda environment: the oldest version of the C library that its packages accept.
+    processors: tuple[str, ...] = ()  # the CPU architectures that the list is valid for, such as "x86_64". Empty: any
+    glibc: str = ""  # Only for a conda environment: the minimum glibc version that its packages require.
 
 
 class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Files that travel with a command. An archive is named by the SHA-256 of its bytes."""
+    """A command's input and output files. An archive's name is the SHA-256 of its contents."""
 
-    send: tuple[str, ...] = ()  # archives that are unpacked where the task begins
+    send: tuple[str, ...] = ()  # archives unpacked in the task's working directory
     fetch: tuple[str, ...] = ()  # patterns of the files that the task returns to its user
     input: str = ""  # the SHA-256 name of the file that is the task's standard input
-    # What tasks only read, by the path of the link that a task gets: one archive, or several parts. Together they hold
-    # one file or directory, with the same base name as the link.
+    # Read-only data, keyed by the path of the link that the task gets: one archive, or several parts. Together they
+    # hold one file or directory, with the same base name as the link.
     data: dict[str, str | tuple[str, ...]] = {}
     project: ProjectSpec | None = None
-    resume: bool = False  # Each attempt finds the directory as the one before it has left it (see checkpoints.py).
-    # For an entry, the archives of `ArraySpec.send`: the name of a stored file, and an offset in it.
+    resume: bool = False  # Each attempt starts in the directory left by the previous one (see checkpoints.py).
+    # For an array task, its archives from `ArraySpec.send`: (stored file name, offset) pairs.
     own: tuple[tuple[str, int], ...] = ()
-    after_files: bool = False  # The task gets the files that the tasks in `TaskSpec.after` have returned.
-    inherited: ResumeState | None = None  # for a retry with `resume`: the state at the end of the old task
+    after_files: bool = False  # The task gets the files returned by the tasks in `TaskSpec.after`.
+    inherited: ResumeState | None = None  # for a `resume` retry: the original task's final state
     plan: ResumePlan | None = None  # Never submitted or stored: the worker sets it before an attempt starts.
 
     @property
@@ -322,12 +326,12 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def data_parts(self) -> dict[str, tuple[str, ...]]:
-        """`data`, with a single archive as the only part."""
+        """`data`, normalized so that every value is a tuple of parts."""
         return {link: (parts,) if isinstance(parts, str) else parts for link, parts in self.data.items()}
 
     @property
     def needed(self) -> tuple[str, ...]:
-        """All files that the worker must have before the command starts, in the order in which a shim gets them."""
+        """All files that the worker needs before the command starts, in the order that the shim receives them."""
         own = [name for name, _ in self.own]
         data = [name for parts in self.data_parts.values() for name in parts]
         return (*self.send, *own, *data, *filter(None, (self.environment, self.input)))
@@ -343,42 +347,42 @@ class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class LeftFiles(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The new and changed files that a command has left in its directory. Only its worker has their names."""
+    """The new and modified files that a command left in its directory. Only its worker has their names."""
 
     count: Annotated[int, Meta(ge=0, le=1 << 53)]
     bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
     largest_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
-    # False if the user probably has what they wanted: each pattern has matched, and no more has stayed than came back.
+    # False if the user probably got what they wanted: every pattern matched, and no more was left than returned.
     is_notable: bool
-    is_lost: bool = False  # The worker had no room to keep the directory.
+    is_lost: bool = False  # The worker did not have the space to keep the directory.
 
 
 class ExecTarget(Struct, frozen=True, array_like=True, gc=False):
-    """The ended task for which `taskd exec` has made a new one."""
+    """The finished task that a `taskd exec` task runs against."""
 
     task: bytes
     fence: str  # the fencing token of the attempt whose directory the new task uses. Empty: none was kept.
 
 
 class Notification(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A message that is sent when a task has ended."""
+    """A message to send when a task finishes."""
 
-    address: str  # an Apprise URL. It may contain a password, so no answer of the API shows it.
+    address: str  # an Apprise URL. It may contain a password, so API responses never include it.
     only_failures: bool = False
-    task: bytes = b""  # the id of the `notify` task that sends the message; empty in that task's own spec
+    task: bytes = b""  # the ID of the `notify` task that sends the message; empty in that task's own spec
 
 
 class SubmitDir(NamedTuple):
-    """The submitter's working directory, and what a worker recognizes it by."""
+    """The submitter's working directory, and the attributes that let a worker verify it is the same one."""
 
     path: str
     inode: int
-    uid: int | None = None  # the owner of the directory, if the client has named it
+    uid: int | None = None  # the directory's owner, if the client specified it
     is_required: bool = False  # A worker that runs the task as its submitter must not start it elsewhere.
 
 
 class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
-    """What was asked for. Written once, never changed; its msgpack travels and is stored as it is."""
+    """The task as submitted. It is immutable: its msgpack encoding is sent and stored unchanged."""
 
     type: str  # "command", "http", or the type of a handler or a service
     name: str = ""
@@ -393,7 +397,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     params: bytes = b""
     env: dict[str, str] = {}
     cwd: str = ""
-    # Where to run. Amounts are in thousandths; cpus 0 means "one slot's share".
+    # Where to run. Amounts are in milli-units; cpus 0 means "one slot's share".
     resources: dict[str, int] = {}
     constraints: tuple[str, ...] = ()
     # When to run.
@@ -401,36 +405,36 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # the task must have started by this time; 0: no deadline
     deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
     timeout_s: float = 0.0  # the time limit of one attempt; 0: none, but see `call_timeout_s`
-    disables_timeout: bool = False  # The submitter has set the timeout to 0.
-    grace_s: float = 5.0  # the time between TERM and KILL
+    disables_timeout: bool = False  # The submitter explicitly set the timeout to 0.
+    grace_s: float = 5.0  # the time between SIGTERM and SIGKILL
     # Retries.
     retries: int = 0
     backoff: Backoff = Backoff()
     on_lost: Literal["retry", "fail"] = "retry"
     labels: dict[str, str] = {}
-    retry_of: bytes = b""  # the id of the original task, if this task is a manual retry
+    retry_of: bytes = b""  # the ID of the original task, if this task is a manual retry
     # The names of the worker's secrets, by variable. Only runners get the values.
     secrets: dict[str, str] = {}
-    # The task's dependencies. An entry has the conditions of its array, which are already met.
+    # The task's dependencies. An array task has its array's, which are already satisfied.
     after: tuple[Condition, ...] = ()
     array: ArraySpec | None = None
     entry: Entry | None = None
     files: FilesSpec | None = None
     input: bytes = b""  # the standard input of a command; a larger input is sent as a file
-    software: str = ""  # a name from [worker.software]; the worker puts the words configured there before the command
+    software: str = ""  # a name from [worker.software]; the worker prepends the configured arguments to the command
     submit_dir: SubmitDir | None = None
     umask: int | None = None  # the submitter's umask
-    limits: dict[str, int] = {}  # by name: the most tasks with this limit that run at the same time
+    limits: dict[str, int] = {}  # limit name -> maximum concurrent tasks with that limit
     many: bool = False  # if True, a handler's `params` are a list, and the handler is called with each item
     job_number: int = 0  # the number of a Slurm job; set by the leader that accepts the job (see job_numbers.py)
-    parent: bytes = b""  # the id of the task that submitted this task, as the client claims (see leader/parents.py)
+    parent: bytes = b""  # the ID of the task that submitted this one, as claimed by the client (see leader/parents.py)
     notify: Notification | None = None
-    exclusive: bool = False  # The task takes all CPUs and GPUs of its worker. `resources` are the least that it needs.
+    exclusive: bool = False  # The task takes all of its worker's CPUs and GPUs. `resources` is then a minimum.
     terminal: bool = False  # The command starts when a client attaches, and has that client's terminal.
-    port: bool = False  # The command gets a free port of its worker's loopback, which a client forwards.
+    port: bool = False  # The command gets a free loopback port on its worker, which a client forwards.
     exec_of: ExecTarget | None = None
     is_from_schedule: bool = False
-    # The call shares no process with others. Never submitted or stored: it follows from `Record.runs_alone`.
+    # The call does not share a process. Never submitted or stored: derived from `Record.runs_alone`.
     runs_alone: bool = False
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
     # about the owner.
@@ -442,14 +446,14 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def term_delay_s(self) -> float:
-        """For how long, at most, TERM is delayed so that a task with `resume` can finish writing a checkpoint.
+        """The maximum time that SIGTERM is delayed so that a `resume` task can finish writing a checkpoint.
 
-        The grace period begins afterwards.
+        The grace period starts afterward.
         """
         return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
 
     def call_timeout_s(self, default_s: float = SERVICE_TIMEOUT_S) -> float:
-        """The time limit of one attempt if it is an HTTP call, given the default of its service; 0: none."""
+        """Return the per-attempt timeout of an HTTP call, given its service's default. 0 means none."""
         return self.timeout_s or (0.0 if self.disables_timeout else default_s)
 
     @property
@@ -458,7 +462,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def may_start_again(self) -> bool:
-        """Whether taskd may end an attempt and start another one, without being asked by the owner."""
+        """Whether taskd may stop an attempt and start another on its own initiative."""
         return not (self.on_lost == "fail" or self.terminal or self.port or self.job_number)
 
     @property
@@ -468,40 +472,40 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Why an attempt failed, in words: for example type "ValueError", the message, and a traceback."""
+    """Why an attempt failed: an error type such as "ValueError", a message, and a traceback."""
 
     type: str
     message: str = ""
     traceback: str = ""
 
 
-# The error types of an attempt whose worker lacks something that the task names. Another worker may have it.
+# Error types for an attempt whose worker is missing a prerequisite. Another worker may have it.
 PROGRAM_NOT_FOUND = "ProgramNotFound"
 DIRECTORY_NOT_FOUND = "DirectoryNotFound"
 SECRET_REFUSED = "SecretRefused"  # noqa: S105  # not a password
 NO_SUCH_USER = "NoSuchUser"
 MISSES = frozenset({PROGRAM_NOT_FOUND, DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER})
-# The error type of an attempt whose worker lacks a directory that cannot be a typing error. It is always returned.
+# The worker is missing a directory, and a typo is ruled out. Such an attempt is always rejected.
 NOT_MOUNTED = "NotMounted"
-# The error type of an attempt that could not get the files or the results that it needs.
+# The attempt could not get the files or results that it needs.
 NO_INPUTS = "NoInputs"
-# The same, if they are missing without a known reason. The leader decides what follows: see leader/missing_inputs.py.
+# The same, if they are missing for no known reason. The leader decides what to do: see leader/missing_inputs.py.
 INPUTS_MISSING = "InputsMissing"
-# The error type of a process that needs the directory of an earlier attempt, which was removed.
+# A process needs an earlier attempt's directory, which was removed.
 DIRECTORY_GONE = "DirectoryGone"
-# The error type of an HTTP call that should have stopped, and that its service has finished with success all the same.
+# An HTTP call should have stopped, but its service completed it successfully anyway.
 LATE_SUCCESS = "LateSuccess"
-# The error type of a call that was lost because the process that it shared with other calls has died or was blocked.
+# A call was lost because the process that it shared with other calls died or was blocked.
 SHARED_PROCESS_FAILED = "SharedProcessFailed"
-# The error type of an attempt that the kernel has killed for lack of memory, and not for the attempt's own limit.
+# The OOM killer killed the attempt because the machine ran out of memory, not because of the attempt's own limit.
 MEMORY_FULL = "MemoryFull"
 
-NOTABLE_MEMORY_BYTES = 64 << 20  # Placement ignores a smaller need.
+NOTABLE_MEMORY_BYTES = 64 << 20  # Placement ignores smaller needs.
 WHOLE_MACHINE = 1 << 62  # As `Record.memory_bytes`: the task runs alone on the largest machine.
 
 
 def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
-    """An error for the record, cut to its bounds: a message keeps its beginning, a traceback its end."""
+    """Build a size-limited ErrorInfo. Truncation keeps the start of the message and the end of the traceback."""
     if len(message) > ERROR_TEXT_CHARS_MAX:
         message = message[: ERROR_TEXT_CHARS_MAX - 1] + "…"
     if len(traceback) > ERROR_TEXT_CHARS_MAX:
@@ -510,15 +514,15 @@ def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
 
 
 def encodable(text: str) -> str:
-    """Text without lone surrogates, which cannot be sent. Python makes them of file names that are not UTF-8."""
+    """Escape lone surrogates, which cannot be sent. Python produces them for file names that are not UTF-8."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What an attempt left behind. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream.
+    """The results of an attempt. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream.
 
-    Unknown fields are refused, because their values could be nested to any depth. bounds.py has the other bounds.
-    So never remove a field. A new field needs a new PROTOCOL_VERSION, and a new PROTOCOL of the supervisor.
+    Unknown fields are rejected, because their values could be nested to any depth, so never remove a field. A new field
+    needs a new PROTOCOL_VERSION and a new supervisor PROTOCOL. bounds.py has the size limits.
     """
 
     exit_code: int | None = None
@@ -533,18 +537,18 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
     copies: CopyStatus | None = None
-    # None if there was nothing to keep. Also if the attempt has lost its shim: then only its worker knows.
+    # None if there was nothing to keep, or if the attempt lost its shim (then only its worker knows).
     left: LeftFiles | None = None
-    has_changed_no_file: bool = False  # only known for `taskd exec` in the directory of a task with `resume`
-    # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
-    # another user.
+    has_changed_no_file: bool = False  # only known for `taskd exec` in a `resume` task's directory
+    # The task started in its scratch directory, because the worker does not have the spec's submit_dir or runs the task
+    # as another user.
     missed_submit_dir: bool = False
     warnings: tuple[str, ...] = ()  # messages for the task's user that are not errors
     metrics: NewestMetrics = {}
-    is_unavailable: bool = False  # The cause of the error is this worker's service, and not the task.
-    is_final: bool = False  # The handler or the service does not want a retry after this error.
+    is_unavailable: bool = False  # The error was caused by this worker's service, not by the task.
+    is_final: bool = False  # The handler or service marked this error as not retryable.
     retry_after_s: Annotated[float, Meta(ge=0, le=1e9)] | None = (
-        None  # The handler asks for this wait, not the backoff.
+        None  # The handler requests this delay instead of the backoff.
     )
 
 
@@ -554,36 +558,36 @@ class Attempt(Struct, array_like=True, gc=False):
     number: int
     term: Term
     lsn: int
-    worker: int  # node id
+    worker: int  # node ID
     dispatched_utc: float
     started_utc: float = 0.0
     ended_utc: float = 0.0
     outcome: Outcome | None = None
     report: bytes = b""  # msgpack of a Report
-    reason: str = ""  # why the attempt was lost, in words
+    reason: str = ""  # why the attempt was lost (human-readable)
     signature: bytes = b""  # see AttemptKey
     is_surplus: bool = False  # It is lost only because another attempt of its task was preferred.
-    copies: tuple[CheckpointCopy, ...] = ()  # its last ones, oldest first. See checkpoints.py for which are kept.
-    has_run_long: bool = False  # It ran for so long that the count for `crash_limit` starts again: see retry.py.
-    stopped_because: str = ""  # why a leader has told it to give way, in words; empty if none has
+    copies: tuple[CheckpointCopy, ...] = ()  # its latest ones, oldest first. See checkpoints.py for which are kept.
+    has_run_long: bool = False  # It ran long enough to reset the count for `crash_limit`: see retry.py.
+    stopped_because: str = ""  # why a leader preempted it (human-readable); empty if none did
     reserved: int = 0  # Version 0.11 stored a count here. Fields are encoded by position.
     origin: AttemptOrigin | None = None  # with `resume`, once its command has started
-    snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was to start from when dispatched
+    snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was dispatched to start from
     # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
     generation: int = 0
 
     def key(self, task_id: bytes) -> AttemptKey:
-        """The key of this attempt, given the id of its task."""
+        """Return this attempt's key, given its task's ID."""
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)
 
     @classmethod
     def of(cls, key: AttemptKey, worker: int, dispatched_utc: float) -> Attempt:
-        """The record of an attempt that another leader has made."""
+        """Build the record of an attempt that another leader created."""
         return cls(key.number, key.term, key.lsn, worker, dispatched_utc, signature=key.signature)
 
     @property
     def is_presumed_lost(self) -> bool:
-        """Whether a leader has given the attempt up, and its worker has not reported an end."""
+        """Whether a leader gave up on the attempt and its worker has not reported an outcome."""
         return self.outcome is Outcome.LOST and not self.report
 
     @property
@@ -593,47 +597,47 @@ class Attempt(Struct, array_like=True, gc=False):
 
     @property
     def initial_work_s(self) -> float:
-        """The seconds of earlier attempts' work from which this attempt has resumed."""
+        """The seconds of earlier attempts' work that this attempt resumed from."""
         has_started_afresh = self.origin is not None and self.origin.kind == "beginning"
         return 0.0 if has_started_afresh else self.snapshot_work_s
 
     @property
     def has_begun(self) -> bool:
-        """Whether the attempt is known to have started, or has failed in its start."""
+        """Whether the attempt is known to have started, or failed while starting."""
         return self.outcome is Outcome.SPAWN_FAILED or (self.started_utc > 0 and self.may_have_begun)
 
     @property
     def may_have_begun(self) -> bool:
-        """Whether the attempt has started or may have started. False if it was given back without starting."""
+        """Whether the attempt started or may have started. False if it was requeued without starting."""
         if self.outcome is Outcome.RETURNED:
             return False  # Its `started_utc` is when its setup began.
         return self.started_utc > 0 or self.outcome is not Outcome.PREEMPTED
 
 
-# Why a task has ended, for programs. dependency: a task that it waited for has ended otherwise than it had to.
-# broken_workers: all failed entries of an array ran on workers where none succeeded.
-# administrator: it was cancelled, but not by its owner.
+# Machine-readable reasons that a task finished. dependency: a dependency did not finish in the required state.
+# broken_workers: all of an array's failed tasks ran on workers where none succeeded. administrator: it was cancelled by
+# someone other than its owner.
 ReasonCode = Literal["", "dependency", "broken_workers", "administrator"]
 
 
 class Record(Struct, array_like=True, gc=False):
-    """The part of a task that changes and is stored as one value next to the spec."""
+    """The mutable part of a task, stored as one value alongside the spec."""
 
     attempts: list[Attempt]
     cancel_wanted: bool = False
     due_utc: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
-    reason: str = ""  # why the task ended, if its attempts do not show that
+    reason: str = ""  # why the task finished, if its attempts do not show that
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
     accepted: CommitId | None = None
-    decided: CommitId | None = None  # the commit that ended the task
+    decided: CommitId | None = None  # the commit that finished the task
     reason_code: ReasonCode = ""
-    cancelled_by: str = ""  # the user who has asked to cancel the task, if that was not its owner
-    runs_alone: bool = False  # An attempt was lost with a shared process. It may have been the cause.
-    memory_bytes: int = 0  # the room that the task gets after it was killed for lack of memory. It only grows.
+    cancelled_by: str = ""  # the user who requested cancellation, if not the owner
+    runs_alone: bool = False  # An attempt was lost with a shared process, and may have caused the failure.
+    memory_bytes: int = 0  # the memory reserved for the task after an OOM kill. It only grows.
 
     @property
     def open_attempt(self) -> Attempt | None:
-        """The attempt that has not ended yet, if there is one."""
+        """The unfinished attempt, if there is one."""
         attempts = self.attempts
         return attempts[-1] if attempts and attempts[-1].outcome is None else None
 
@@ -663,7 +667,7 @@ NO_ATTEMPT = Attempt(0, Term(0, 0, 0), 0, 0, 0.0)
 
 
 def deciding_attempt(record: Record) -> Attempt | None:
-    """The attempt whose outcome is the task's result: the last in the list."""
+    """Return the attempt whose outcome is the task's result: the last in the list."""
     return record.attempts[-1] if record.attempts else None
 
 
@@ -674,13 +678,13 @@ decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 NO_REPORT = Report()
-# The type of the error in the report that a worker makes after a reboot. That report knows nothing of the output.
+# The error type in the report that a worker creates after a reboot. That report has no output.
 WORKER_RESTARTED = "WorkerRestarted"
 UNREADABLE_REPORT = Report(error=ErrorInfo("UnreadableReport", "the report of the attempt is damaged"))
 
 
 def decode_report(data: bytes) -> Report:
-    """Decode a report of an attempt. Never raises: no data is NO_REPORT, and damaged data is UNREADABLE_REPORT."""
+    """Decode an attempt's report. Never raises: empty data gives NO_REPORT, and corrupt data UNREADABLE_REPORT."""
     try:
         return _decode_report(data) if data else NO_REPORT
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -688,17 +692,16 @@ def decode_report(data: bytes) -> Report:
 
 
 def is_lost_with_shared_process(report: bytes) -> bool:
-    """Whether this is the report of a call that was lost with the process that it shared."""
+    """Whether this report is from a call that was lost because its shared process failed."""
     error = decode_report(report).error
     return error is not None and error.type == SHARED_PROCESS_FAILED
 
 
 def to_thousandths(amount: float) -> int:
-    """An amount in thousandths, rounded to the nearest."""
     return round(amount * THOUSANDTHS_PER_UNIT)
 
 
 def sent_archives(spec: TaskSpec) -> tuple[str, ...]:
-    """The archives that were sent with a task. Those of an array include the archives of all its entries."""
+    """Return the archives sent with a task. For an array, this includes those of all its tasks."""
     common = spec.files.needed if spec.files is not None else ()
     return (*common, *spec.array.archives) if spec.array is not None else common

@@ -25,7 +25,7 @@ class IllegalTransition(AssertionError):
 
 
 class Task:
-    """A task that the leader holds in memory: its spec, its record, and where it stands."""
+    """A task that the leader holds in memory: its spec, record and state."""
 
     __slots__ = (
         "changed_s",
@@ -59,17 +59,17 @@ class Task:
         self.scheduling_class: SchedulingClass | None = None  # set by the ready queue
         self.run_number = 0  # which Run message carried the open attempt
         self.is_recalled = False  # whether the open attempt was recalled
-        # Unlike `record.cancel_wanted`: a client has asked this leader for it. Never stored.
+        # Unlike `record.cancel_requested`, set only if a client sent the request to this leader. Never stored.
         self.is_cancelled_by_user = False
         self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
-        self.retried_as = b""  # the id of the newest manual retry of this task
-        self.notability = 0  # see history.py
-        self.measured_bytes = 0  # the recent peak of the open attempt, if it is notable and not reserved; never stored
+        self.retried_as = b""  # the ID of the newest manual retry of this task
+        self.notability = 0  # the retention mark: see history.py
+        self.measured_bytes = 0  # the open attempt's recent memory peak, if significant and not reserved; never stored
         self.unreachable_since_utc = 0.0  # when the leader lost contact with the open attempt, or 0; never stored
 
     @property
     def needs_whole_machine(self) -> bool:
-        """Whether the task must run alone on the largest machine, because it was killed twice for lack of memory."""
+        """Whether the task must run alone on the largest machine, because it was OOM-killed twice."""
         return self.record.memory_bytes == WHOLE_MACHINE
 
     @property
@@ -78,9 +78,9 @@ class Task:
         return self.record.attempts[-1].stopped_because if self.key is not None else ""
 
     def move(self, state: TaskState, now_utc: float) -> None:
-        """Change the state, at UTC `now_utc`. Raises IllegalTransition if TRANSITIONS does not allow the change."""
+        """Change the state. Raises IllegalTransition if TRANSITIONS does not allow the change."""
         if state not in TRANSITIONS[self.state]:
-            # The error names only the attempt numbers, because logs must not hold output or secrets.
+            # Include only the attempt numbers, because logs must not contain output or secrets.
             numbers = [attempt.number for attempt in self.record.attempts]
             raise IllegalTransition(f"task {self.id.hex()}: {self.state.name} -> {state.name}, attempts {numbers}")
         self.state = state
@@ -89,7 +89,7 @@ class Task:
             self.finished_s = now_utc
 
     def update_from(self, merged: Task) -> None:
-        """Take all stored fields from the result of a merge. TRANSITIONS does not apply to this change of state."""
+        """Copy all stored fields from the result of a merge. TRANSITIONS does not apply to this state change."""
         if merged.spec.runs_alone != self.spec.runs_alone:
             self.scheduling_class = None
         self.spec = merged.spec
@@ -105,7 +105,7 @@ class Task:
         self.notability = merged.notability
 
     def isolate(self) -> None:
-        """Let all further attempts run alone in a process.
+        """Run all further attempts in a dedicated process.
 
         That changes the scheduling class, so the cached one is reset.
         """
@@ -114,16 +114,16 @@ class Task:
         self.scheduling_class = None
 
     def attempt(self, key: AttemptKey) -> Attempt | None:
-        """The attempt with this key, open or closed."""
+        """Return the attempt with this key, whether open or closed."""
         for attempt in self.record.attempts:
             if (attempt.number, attempt.term, attempt.lsn) == (key.number, key.term, key.lsn):
                 return attempt
         return None
 
     def row(self, commit_id: CommitId) -> TaskRow:
-        """The row to store with this commit.
+        """Build the row to store with this commit.
 
-        Also records in the task if this commit is the one that accepts or ends it.
+        As a side effect, records whether this is the commit that accepts or finishes the task.
         """
         spec = self.spec
         record = self.record
@@ -132,7 +132,7 @@ class Task:
             record.accepted = commit_id
         if self.finished_s and record.decided is None:
             record.decided = commit_id
-        return TaskRow(  # Positional arguments, because every change of every task passes here.
+        return TaskRow(  # Positional arguments, because this is a hot path.
             self.id,
             int(self.state),
             spec.priority,
@@ -156,7 +156,7 @@ class Task:
 
     @classmethod
     def from_row(cls, row: TaskRow) -> Task:
-        """Decode a task. Raises msgspec.DecodeError if the row is damaged."""
+        """Decode a task. Raises msgspec.DecodeError if the row is corrupt."""
         task = cls(row.id, decode_spec(row.spec), row.spec, TaskState(row.state), decode_record(row.record))
         task.changed_s = row.changed_s
         task.finished_s = row.finished_s

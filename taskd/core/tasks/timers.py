@@ -1,4 +1,4 @@
-"""The timers of tasks: start times and start deadlines. Tasks whose time is far off may be only on disk."""
+"""Task timers: start times and start deadlines. Tasks that are due far in the future may be only on disk."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from taskd.core.tasks.ready_queue import PAGE_TASKS
 
 
 class Due(IntEnum):
-    """What is due."""
+    """What happens when a timer fires."""
 
     READY = 1  # a SCHEDULED or RETRYING task becomes ready
-    TOO_LATE = 2  # the deadline to start
+    TOO_LATE = 2  # the task expires because it has not started
 
 
 READY, TOO_LATE = Due  # Aliases, because looking up an enum member is slow.
 
 
 class TaskTimers:
-    """The timers of all tasks, UTC. A near timer belongs to a task in memory, and a far timer to a task that is only on
-    disk. A far timer that is due is "coming" while its row is read. `window` is about the most near READY timers."""
+    """The timers of all tasks, in UTC.
+
+    A near timer belongs to a task in memory, and a far timer to a task that is only on disk. When a far timer is due,
+    its task's row is read. `window` is the approximate limit on near READY timers.
+    """
 
     def __init__(self, window: int) -> None:
         self._window = window
@@ -37,7 +40,7 @@ class TaskTimers:
         far = self._far
         return bool(far[READY]) or bool(far[TOO_LATE]) or bool(self._being_read)
 
-    # -- Of tasks in memory --------------------------------------------------------------------------------------------
+    # -- Tasks in memory -----------------------------------------------------------------------------------------------
 
     def set(self, kind: Due, task_id: bytes, due_utc: float) -> None:
         self._near[kind].set(task_id, due_utc)
@@ -47,7 +50,7 @@ class TaskTimers:
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
-        """When something is due next, UTC."""
+        """Return the UTC time at which the next timer is due."""
         near = self._near
         due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
         if self.has_far and not self._being_read:
@@ -69,7 +72,7 @@ class TaskTimers:
         due_utc = earliest(*(near.next() for near in self._near.values()))
         return due_utc is not None and due_utc <= now_utc
 
-    # -- Of tasks only on disk -----------------------------------------------------------------------------------------
+    # -- Tasks only on disk --------------------------------------------------------------------------------------------
 
     def load(self, kind: Due, timed_ids: bytes) -> None:
         """Add many far timers."""
@@ -77,11 +80,11 @@ class TaskTimers:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether so many tasks wait for their time that some should be evicted."""
+        """Whether so many tasks are waiting for their start time that some should be evicted."""
         return len(self._near[READY]) > self._window
 
     def pop_far(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
-        """Make the latest READY timers far, until half a window is near. Returns the ids of the tasks to evict."""
+        """Make the latest READY timers far, until half a window remains near. Returns the IDs of the tasks to evict."""
         if not self.is_crowded:
             return []
         near = self._near[READY]
@@ -96,7 +99,7 @@ class TaskTimers:
         return evicted
 
     def evict(self, task_id: bytes) -> None:
-        """Make the deadline of an evicted task a far timer."""
+        """Turn an evicted task's start deadline into a far timer."""
         due_utc = self._near[TOO_LATE].get(task_id)
         if due_utc is not None:
             self._near[TOO_LATE].clear(task_id)
@@ -107,13 +110,13 @@ class TaskTimers:
         return self.finish_read(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
 
     def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
-        """Mark a page of due far timers as coming, and return them so that their tasks can be read.
+        """Mark a page of due far timers as being read, and return them so that their tasks can be read.
 
         Returns nothing while the previous page is still being read.
         """
         if self._being_read:
             return []
-        later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # `later` sorts after all timed ids with the time `now_utc`.
+        later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # Sorts after all timed IDs with the time `now_utc`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
             for _, task_id in map(due_of, far.take(count)):
@@ -121,7 +124,7 @@ class TaskTimers:
         return list(self._being_read)
 
     def finish_read(self, kind: Due, task_id: bytes) -> bool:
-        """Note that the read for a timer's task has finished. Returns whether the task was being read."""
+        """Record that the read for a timer's task has finished. Returns whether the task was being read."""
         if (kind, task_id) not in self._being_read:
             return False
         del self._being_read[kind, task_id]

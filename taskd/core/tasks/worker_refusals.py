@@ -1,6 +1,6 @@
-"""Tasks that a worker refuses, because it would run them as a user with more rights than their submitter.
+"""Tasks that a worker rejects because it would run them with more privileges than their submitter has.
 
-The labels of a worker give the kinds that it refuses, and the spec of a task gives the task's kinds. Both are bit
+A worker's labels determine the kinds that it rejects, and a task's spec determines the task's kinds. Both are bit
 masks, which placement compares. See docs/decisions/0030-trust-nodes-and-track-origin.md.
 """
 
@@ -13,8 +13,8 @@ COMMANDS_LABEL = "taskd.commands"
 SUBMITTERS_LABEL = "submitters"  # The label of a worker that runs commands as the users who submitted them.
 
 FROM_WORKER = 1  # a task that was submitted at a node that has only the worker key
-OF_OTHERS = 2  # a command of a user other than root
-OF_ROOT = 4  # a command of root
+OF_OTHERS = 2  # a command owned by a user other than root
+OF_ROOT = 4  # a command owned by root
 UNPROVEN = 8  # a command whose owner is unverified, because it was submitted through a worker
 
 _GUARDS = {
@@ -35,7 +35,7 @@ WHY = {
 
 
 def kinds_of(type: str, owner: str, origin: str) -> int:
-    """The bit mask of a task's kinds."""
+    """Return the bit mask of a task's kinds."""
     is_from_worker = origin != "scheduler"
     kinds = FROM_WORKER if is_from_worker else 0
     if type in ("command", "python", "notify"):  # These types run as the same user as the submitter's own code.
@@ -46,8 +46,10 @@ def kinds_of(type: str, owner: str, origin: str) -> int:
 
 
 def refused_by(labels: Mapping[str, str], *, trusts_workers: bool = False) -> int:
-    """The bit mask of the kinds that a worker with these labels refuses. `trusts_workers`: workers are believed about
-    who submitted a task."""
+    """Return the bit mask of the task kinds that a worker with these labels rejects.
+
+    With `trusts_workers`, the submitter that a worker reports is trusted.
+    """
     refused = 0
     for kind, (label, value) in _GUARDS.items():
         if labels.get(label) == value:
@@ -58,10 +60,9 @@ def refused_by(labels: Mapping[str, str], *, trusts_workers: bool = False) -> in
 
 
 def guards(*, holds_scheduler_key: bool, is_root: bool) -> dict[str, str]:
-    """The labels that protect a worker which runs all tasks as the daemon's own user.
+    """Return the labels that protect a worker that runs all tasks as the daemon's user.
 
-    With the scheduler key, it refuses tasks that were submitted through a worker. As root, it refuses the commands of
-    other users.
+    With the scheduler key, it rejects tasks submitted through a worker. As root, it rejects other users' commands.
     """
     wanted = (FROM_WORKER if holds_scheduler_key else 0) | (OF_OTHERS if is_root else 0)
     return dict(guard for kind, guard in _GUARDS.items() if kind & wanted)
