@@ -1,1 +1,1 @@
-"""The scheduler role, as pure state machines: leader election, replication, and the placement of tasks."""
+"""The scheduler role as pure state machines: leader election, replication and task placement."""

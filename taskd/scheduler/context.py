@@ -1,4 +1,4 @@
-"""The state that a scheduler keeps across all terms, and the state of one term in which this scheduler leads."""
+"""Scheduler state shared across all terms, and the state of one term as leader."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from taskd.scheduler.stats import Stats
 
 
 class SchedulerContext:
-    """The objects that all parts of a scheduler share, whether this scheduler leads or not."""
+    """The objects shared by all of a scheduler's components, whether or not it is the leader."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class SchedulerContext:
         self.settings = settings  # replaced when the configuration is reloaded
         self.is_shared = settings.is_shared
         self.random = random
-        self.utc = utc  # turns the monotonic `now` into UTC
+        self.utc = utc  # converts the monotonic `now` to UTC
         self.awake = awake  # see Node.awake
         self.next_after = next_after
         self.connected: dict[int, NodeInfo] = {}  # the current information about each connected node
@@ -49,7 +49,7 @@ class SchedulerContext:
         self.nodes = KnownNodes(self.outbox, self.metadata, self.ages)
         self.sender = PageSender(self.outbox, self.reads)
         self.flaps = Flaps()
-        self.signer = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
+        self.signer = Signer(b"")  # The daemon sets the real secrets at startup, if the cluster has a key.
         self.stats = Stats()
 
 
@@ -58,7 +58,8 @@ EnsureLoaded = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], No
 
 
 class LeaderContext:
-    """One term of this scheduler. It starts with a claim, and is over when the claim fails or another scheduler leads.
+    """One of this scheduler's terms. It starts with a claim, and is over when the claim fails or another scheduler
+    leads.
 
     Callbacks go through `after_commit` and `read`, which drop them once the term is over.
     """
@@ -75,7 +76,7 @@ class LeaderContext:
         return self.common.settings
 
     def after_commit(self, go_on: Callable[[float], None]) -> None:
-        """Call `go_on` when everything written so far is durable."""
+        """Call `callback` once everything written so far is durable, unless the term is over by then."""
 
         def durable(now: float) -> None:
             if not self.is_over:
@@ -84,7 +85,7 @@ class LeaderContext:
         self.outbox.after_durable(Continue(durable))
 
     def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
-        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
+        """Request a read and call `callback` with the result, which includes everything that is durable now."""
 
         def answered(event: Any, now: float) -> None:
             if not self.is_over:
@@ -99,14 +100,15 @@ class LeaderContext:
         now: float,
         but: Container[bytes] = (),
     ) -> None:
-        """Read the tasks with these ids, except the tasks in `but`, and call `then` with the existing rows, by id.
+        """Read the tasks in `ids` but not in `exclude`, and call `callback` with the existing rows, by ID.
 
-        The rows are current when `then` is called: the read is repeated if a task changes or leaves `but` meanwhile.
+        The rows are current when `callback` is called: the read is repeated if a task changes or leaves `exclude` in
+        the meantime.
         """
         rows_read: dict[bytes, TaskRow | None] = {}  # None: the task does not exist
 
         def deliver_or_read(now: float) -> None:
-            """Call `then` if all wanted rows have been read and are still current. Otherwise read them (again)."""
+            """Call `callback` if all required rows have been read and are still current. Otherwise (re)read them."""
             is_outdated = self.outbox.is_outdated
             # If any row is stale, read all rows again: changes are tracked only during a read, so older rows cannot be
             # trusted.

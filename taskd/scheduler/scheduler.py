@@ -1,7 +1,7 @@
-"""The scheduler role of one node: receives all events and messages, and passes each to the part that decides.
+"""The scheduler role of a node: routes all events and messages to the responsible component.
 
-election/leadership.py decides which scheduler leads. While this scheduler leads, leader/leader.py decides about tasks.
-While another scheduler leads, replication/standby.py keeps a copy.
+election/leadership.py decides which scheduler leads. While this scheduler leads, leader/leader.py manages the tasks.
+Otherwise replication/standby.py maintains a replica.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Scheduler:
 
     @property
     def is_loading(self) -> bool:
-        """Whether we are about to lead."""
+        """Whether this scheduler is about to become the leader."""
         return self.leadership.claim is not None
 
     @property
@@ -85,16 +85,16 @@ class Scheduler:
 
     @property
     def task_cache(self) -> TaskCache:
-        """The unfinished tasks; none if we do not lead."""
+        """The unfinished tasks; empty unless this scheduler leads."""
         return self.leader.task_cache if self.leader is not None else self._empty_task_cache
 
     @property
     def registry(self) -> WorkerRegistry:
-        """The workers; none if we do not lead."""
+        """The workers; empty unless this scheduler leads."""
         return self.leader.registry if self.leader is not None else self._empty_registry
 
     def gives_up_utc(self, task: Task) -> float | None:
-        """When a task's open attempt counts as lost if its worker stays disconnected, UTC."""
+        """Return when a task's open attempt will be declared lost if its worker stays disconnected."""
         return self.leader.gives_up_utc(task) if self.leader is not None else None
 
     def standbys(self, now: float) -> list[StandbyView]:
@@ -111,11 +111,11 @@ class Scheduler:
 
     @property
     def lacks_copies(self) -> bool:
-        """Whether tasks are refused because `min_replicas` requires a copy and no standby would keep it."""
+        """Whether submissions are rejected because `min_replicas` requires a standby and none is available."""
         return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_copy
 
     def counts(self) -> dict[tuple[str, str], int]:
-        """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
+        """Count unfinished tasks by state and queue. Unmaterialized array tasks are counted as "to_come"."""
         found = self.task_cache.counts.as_dict()
         for _, array in self.task_cache.array_counts.with_array():
             progress = self.progress(array.id)
@@ -125,12 +125,15 @@ class Scheduler:
         return found
 
     def progress(self, array: bytes) -> Progress | None:
-        """The progress of an array. None if the array is not open, or if we do not lead."""
+        """Return an array's progress, or None if the array is not open or this scheduler does not lead."""
         return self.leader.arrays.progress(array) if self.leader is not None else None
 
     def is_provisional(self, commit_id: msg.CommitId) -> bool:
-        """Whether a result that this commit has written may still be superseded: another scheduler is not known to have
-        the commit, and could lead and decide differently."""
+        """Whether a result written by this commit may still be superseded.
+
+        That is possible while another scheduler is not known to have the commit, because it could lead and decide
+        differently.
+        """
         if self.outbox.is_shared:
             return False
         return not all(
@@ -138,9 +141,9 @@ class Scheduler:
         )
 
     def _scheduler_has_commit(self, node_id: int, commit_id: msg.CommitId) -> bool:
-        """Whether the scheduler `node_id` is known to have a commit, judging by replication instead of its stored row.
+        """Whether scheduler `node_id` is known to have a commit, based on live replication state.
 
-        A leader knows this of its standbys, and a standby only of its leader.
+        A leader knows this only for its standbys, and a standby only for its leader.
         """
         if node_id == self.node.node_id:
             return True
@@ -150,16 +153,16 @@ class Scheduler:
         return followed is not None and followed.node_id == node_id and self._standby.leader_has(commit_id)
 
     def is_being_copied(self, commit_id: msg.CommitId) -> bool:
-        """Whether a standby that is in sync has yet to acknowledge this commit. CopiesAwaited waits for that."""
+        """Whether an in-sync standby has yet to acknowledge this commit. CopiesAwaited waits for that."""
         leader = self.leader
         return leader is not None and commit_id.term == leader.term and commit_id.lsn > leader.standbys.lsn_everywhere
 
-    # -- Start-up and configuration ------------------------------------------------------------------------------------
+    # -- Startup and configuration -------------------------------------------------------------------------------------
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
-        """Restore the state that the database had at start-up, and start looking for other schedulers.
+        """Restore the state loaded from the database at startup, and start searching for other schedulers.
 
-        A scheduler with an empty database looks for longer before it may lead, because another one may have the tasks.
+        A scheduler with an empty database searches longer before it may lead, because another one may have the tasks.
         """
         self.election.greatest_term = event.term
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
@@ -186,13 +189,12 @@ class Scheduler:
     def on_client(self, event: ClientRequest, now: float) -> None:
         """Pass a client's request to the leader, or reject it if this scheduler does not lead or cannot accept tasks.
 
-        The request is deferred while the leader is quiesced, for example during a hand-over.
+        The request is deferred while the leader is quiesced, for example during a handover.
         """
         leadership = self.leadership
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
-                # Answer NoLeader after the wait, so that the caller retries and checks again which of its tasks are
-                # new.
+                # Reply NoLeader after the wait, so that the caller retries and rechecks which of its tasks are new.
                 leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
             else:
                 leadership.quiesce.defer(lambda now: self.on_client(event, now))
@@ -211,7 +213,7 @@ class Scheduler:
         return None
 
     def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
-        """Reply when the standbys that are in sync have all commits so far; at once if we do not lead."""
+        """Reply once the in-sync standbys have all commits so far, or immediately if this scheduler does not lead."""
         if self.leader is not None:
             self.leader.standbys.await_copies(event.call)
         else:
@@ -236,7 +238,7 @@ class Scheduler:
     # -- Replication ---------------------------------------------------------------------------------------------------
 
     def on_page(self, sender: int, message: msg.Page, now: float) -> None:
-        """Receive rows that we lack, as a candidate, a leader or a standby."""
+        """Route a page of missing rows to the claim, the leader or the standby."""
         claim = self.leadership.claim
         leader = self.leader
         if self._disconnect_if_invalid(sender, message):
@@ -251,7 +253,7 @@ class Scheduler:
                 self.election.end_search(now)
 
     def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
-        """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
+        """Disconnect the sender if the message has invalid rows, and return whether it did."""
         problem = first_problem(message.rows, message.metadata)
         if problem:
             self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
@@ -270,20 +272,20 @@ class Scheduler:
             self.leader.standbys.on_replicated(sender, message, now)
 
     def on_wanted(self, sender: int, message: msg.Wanted, now: float) -> None:
-        """As a standby, send the leader the rows that it lacks."""
+        """As a standby, send the leader the rows that it is missing."""
         self._standby.on_wanted(sender, message)
 
     def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         if not self._disconnect_if_invalid(sender, message):
             self._standby.on_replicate(sender, message, now)
 
-    # -- The disk ------------------------------------------------------------------------------------------------------
+    # -- Storage -------------------------------------------------------------------------------------------------------
 
     def on_read(self, event: ev.ReadDone, now: float) -> None:
         self._common.reads.on_answer(event, now)
 
     def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
-        """Exit, because a scheduler cannot decide anything without reading its database."""
+        """Exit, because a scheduler cannot work without reading its database."""
         self.outbox.at_once(Exit(1, f"reading the database failed: {event.reason}"))
 
     def on_space_changed(self, event: ev.SpaceChanged, now: float) -> None:
@@ -296,7 +298,7 @@ class Scheduler:
         self.outbox.at_once(*self.outbox.on_committed(event.seq))
 
     def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
-        """Drop the waiting effects, send errors to their clients, and exit. The next process reads what was written."""
+        """Drop the pending effects, send errors to their clients, and exit. The next process reloads from disk."""
         error = Stopping("the scheduler could not write to its disk; whether the call took effect is not known")
         for effect in self.outbox.on_commit_failed():
             if isinstance(effect, Reply):
@@ -304,25 +306,25 @@ class Scheduler:
         self.outbox.at_once(Exit(1, f"commit failed: {event.reason}"))
 
     def on_fenced(self, event: ev.Fenced, now: float) -> None:
-        """Another scheduler has taken the lead of a shared database, so our last commit was not written."""
+        """Step down: another scheduler took over the shared database, so our last commit was not written."""
         assert event.commit.commit_id is not None
         self.leadership.obey_term(event.term, now)
         self.leadership.abandon_term(event.commit.commit_id.term, now)
         self.outbox.on_fenced(event.commit.seq)
 
     def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
-        """A shared database shows which scheduler leads, even if we have no connection to that scheduler."""
+        """Follow the leader recorded in a shared database, even if we have no connection to it."""
         self.outbox.is_store_copied = event.is_copied
         self.election.on_heartbeat(event.term, now)
         if event.term is not None:
             self.leadership.obey_term(event.term, now)
 
-    # -- Turns ---------------------------------------------------------------------------------------------------------
+    # -- Event loop ----------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> list[Effect]:
-        """Make the decisions that follow from this turn's events, and return the effects that may happen now.
+        """Finish an event loop iteration, and return the effects that are ready to run.
 
-        If a commit is among these effects, a leader streams it to the standbys too.
+        If they include a commit, a leader also streams it to the standbys.
         """
         leadership = self.leadership
         leadership.advance_election(now)
@@ -341,7 +343,7 @@ class Scheduler:
         return at_once + self.outbox.take_at_once() + released  # `leadership.end_turn` may have added effects.
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
-        """When on_ticked has something to do, monotonic."""
+        """Return the monotonic time at which `on_ticked` next needs to run."""
         due = [self.leadership.next_deadline(now)]
         if self.leader is not None:
             due.append(self.leader.standbys.next_deadline(now))

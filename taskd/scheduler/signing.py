@@ -1,10 +1,10 @@
-"""Signatures that only schedulers can make. Workers store them and send them back.
+"""Signatures that only schedulers can create. Workers store them and send them back.
 
-Every worker's machine has the worker key. Without signatures, an attacker with that key could report terms that never
-existed, and results of tasks that another worker runs. So a leader signs its term and each attempt that it assigns, and
-schedulers accept only signed terms and attempts from workers.
+Every worker machine has the worker key. Without signatures, an attacker with that key could report terms that never
+existed, or results of tasks running on another worker. A leader therefore signs its term and each attempt that it
+assigns, and schedulers accept only signed terms and attempts from workers.
 
-The same secrets derive the task ids for an Idempotency-Key, so that only schedulers can compute these ids.
+The same secrets derive the task IDs for an Idempotency-Key, so that only schedulers can compute those IDs.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from struct import Struct
 from taskd.protocol.messages import AttemptKey, Term
 
 SIGNATURE_BYTES = 16
-# Forged attempts that are checked in one message. A check takes several microseconds, and a message can hold 600,000
-# attempts.
+# Maximum number of forged attempts to check per message. A check takes several microseconds, and a message can hold
+# 600,000 attempts.
 FORGED_MAX = 500
-ID_KEYS = 2  # Ids are looked up with the current and the previous key, because an Idempotency-Key lasts a day.
+ID_KEYS = 2  # IDs are looked up with the current and previous key, because an Idempotency-Key lasts a day.
 _pack_term = Struct(">QQQ").pack
 _pack = Struct("32s16sQQ").pack  # One block of BLAKE2s, so that signing an attempt is as cheap as possible.
 
@@ -37,14 +37,14 @@ class Signer:
         self.set_secrets(secrets)
 
     def set_secrets(self, secrets: tuple[bytes, ...], replaced: tuple[bytes, ...] = ()) -> None:
-        """Use new secrets, of up to 64 bytes each: the cluster key was replaced, or the previous key has expired."""
+        """Replace the secrets (up to 64 bytes each) after a cluster key rotation or the previous key's expiry."""
         self._secrets = secrets
         self._accepted_secrets = (*secrets, *replaced)
         self._term: Term | None = None  # the term of the attempt that was signed last
         self._term_key = b""  # the cached key that signs the attempts of that term
 
     def sign_term(self, term: Term) -> bytes:
-        """The signature which proves that a scheduler leads, or led, in this term."""
+        """Return the signature proving that a scheduler leads, or led, in this term."""
         return _sign_term(term, self._secrets[0])
 
     def verify_term(self, term: Term, proof: bytes) -> bool:
@@ -52,7 +52,7 @@ class Signer:
         return any(hmac.compare_digest(_sign_term(term, secret), proof) for secret in self._secrets)
 
     def sign_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
-        """The signature which proves that a leader has assigned this attempt."""
+        """Return the signature proving that a leader assigned this attempt."""
         if term is not self._term:
             self._term = term
             self._term_key = _term_key(term, self._secrets[0])
@@ -79,15 +79,16 @@ class Signer:
                     return
 
     def digests(self, text: str) -> list[bytes]:
-        """Keyed hashes of `text` that only schedulers can compute: with the current cluster key and the previous
-        key."""
+        """Return keyed hashes of `text`, under the current and previous cluster keys, that only schedulers can
+        compute.
+        """
         return [
             blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()
             for secret in self._accepted_secrets[:ID_KEYS]
         ]
 
     def key_ids(self) -> list[str]:
-        """Names for the cluster keys that are accepted, the current one first. They reveal nothing about the keys."""
+        """Return identifiers for the accepted cluster keys, current first. They reveal nothing about the keys."""
         return [blake2b(digest_size=8, key=secret, person=b"taskd key id").hexdigest() for secret in self._secrets]
 
 

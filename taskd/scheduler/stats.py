@@ -1,4 +1,4 @@
-"""The leader's counters. They are plain numbers, so that counting costs one addition."""
+"""The leader's metrics. They are plain numbers, so counting costs one addition."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections import Counter
 
 from taskd.core.tasks.spec import Outcome, TaskState
 
-NAMES_MAX = 1000  # Pairs of type and queue that are counted separately. Users can make up any number of them.
+NAMES_MAX = 1000  # maximum (type, queue) pairs counted separately; users can create any number of them
 OTHER = "(other)"
 SECONDS_BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600, 21600)
 
 
 class Histogram:
-    """Counts of observations by upper bound, and their sum. The last count is for values above every bound."""
+    """Observation counts per bucket, and the sum of all observations."""
 
     __slots__ = ("counts", "sum")
 
@@ -44,7 +44,7 @@ class Stats:
         self.late_results = 0
         self.leader_changes = 0
         self.wait = Histogram()  # the time from submission to the first dispatch
-        self.durations: dict[str, Histogram] = {}  # of attempts, as the workers measured them; by type
+        self.durations: dict[str, Histogram] = {}  # attempt durations as measured by workers, by type
 
     def count_submitted(self, type: str, queue: str) -> None:
         self.submitted[self._counter_key(type, queue)] += 1
@@ -59,7 +59,7 @@ class Stats:
         histogram.observe(duration_s)
 
     def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
-        """The key under which to count a task: its type and queue, or OTHER once NAMES_MAX such keys exist."""
+        """Return the key to count a task under: its type and queue, or OTHER once NAMES_MAX keys exist."""
         name = (type, queue)
         if name in self._names:
             return name

@@ -1,1 +1,1 @@
-"""What the core writes to its disk and reads from it, and what has to wait for that."""
+"""The core's disk reads and writes, and the effects that must wait for them."""

@@ -1,10 +1,10 @@
-"""The ages of commits, measured without a clock: in the seconds that leaders have run.
+"""Measures the age of commits without a wall clock, in leader time: the total seconds that leaders have run.
 
-The *count* is the total of these seconds. A *stamp* records the count at which a commit already existed.
+A stamp records the leader time at which a commit already existed.
 
-A clock can be wrong by years, now or when a task ended. So whatever is given up for its age must be old by this count
-too. The count and its stamps are stored in one metadata row, a watermark. Each version of that row is true by itself,
-so a merge may keep any version: an age can become too small, but never too large.
+A wall clock can be wrong by years, either now or when a task finished. So anything that is discarded for its age must
+also be old in leader time. Leader time and its stamps are stored in one watermark row. Each version of that row is
+valid on its own, so a merge may keep any version: an age can be underestimated, but never overestimated.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
 
-COUNT = "leader seconds"  # The name of the watermark. It has no owner.
-TERMS_MAX = 1000  # The newest terms, which get stamps. Earlier terms count as old when the first of these does.
+COUNT = "leader seconds"  # It has no owner.
+TERMS_MAX = 1000  # Only this many newest terms get stamps. Earlier terms count as old once the first of these does.
 
 
 class Stamp(Struct, frozen=True, array_like=True):
-    """This commit, and all earlier commits of its term, existed when the count was `count_s`."""
+    """This commit, and all earlier commits of its term, existed at leader time `count_s`."""
 
     count_s: float
     commit_id: CommitId
@@ -35,7 +35,7 @@ class Stamps(Struct, frozen=True):
     """The value of the watermark."""
 
     commits: tuple[Stamp, ...] = ()  # oldest first
-    # By the node id of a scheduler: the `seen_utc` of its row, and the count since which the row has that value.
+    # Scheduler node ID -> (its row's `seen_utc`, the leader time since which the row has had that value).
     schedulers: dict[int, tuple[float, float]] = {}
 
 
@@ -43,7 +43,7 @@ _decode_stamps = lru_cache(1)(msgspec.msgpack.Decoder(Stamps).decode)
 
 
 class Ages:
-    """Reads the watermark. leader/retention.py writes it."""
+    """Reads the leader time watermark, which leader/retention.py writes."""
 
     def __init__(self, metadata: MetadataTable) -> None:
         self._metadata = metadata
@@ -59,14 +59,14 @@ class Ages:
         return _decode_stamps(row.value) if row is not None else Stamps()
 
     def older_than(self, age_s: float) -> dict[Term, int]:
-        """For each term, the last commit that is at least this old."""
+        """Return, for each stamped term, the lsn of the last commit that is at least `age_s` old."""
         until_count_s = self.leader_time_s - age_s
         return {
             stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_count_s
         }
 
     def old_commits(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
-        """For each term, the last commit that is at least `age_s` old.
+        """Return, for each term, the last commit that is at least `age_s` old.
 
         Only the newest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
         """
@@ -78,7 +78,7 @@ class Ages:
         return tuple(old)
 
     def out_of_sync_s(self, scheduler: NodeRow) -> float:
-        """For how many leader seconds, at least, this scheduler has not been in sync.
+        """Return a lower bound on how long this scheduler has been out of sync, in leader time.
 
         The result is 0 if the scheduler has been seen again since it was stamped.
         """
@@ -87,7 +87,7 @@ class Ages:
 
 
 def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:
-    """The commits of a loaded database that are at least `age_s` old, measured in the seconds that leaders have run."""
+    """Return the commits in a loaded database that are at least `age_s` old in leader time."""
     metadata = MetadataTable(Outbox())
     metadata.load(loaded.metadata)
     return VersionVector(Ages(metadata).old_commits(age_s, VersionVector(loaded.version_vector)))

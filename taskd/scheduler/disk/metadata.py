@@ -1,14 +1,14 @@
-"""The metadata: queues, schedules, nodes and watermarks. All of it is stored and replicated by the same rules.
+"""Cluster metadata: queues, schedules, nodes and watermarks, all stored and replicated by the same rules.
 
-A watermark (kind "mark") is a number that only grows, such as the progress of a schedule, the counter of Slurm jobs,
-or the seconds that leaders have run (ages.py).
+A watermark (kind "mark") is a number that only grows, such as a schedule's progress, the Slurm job counter, or leader
+time (ages.py).
 
-A scheduler's metadata always is what the commits in its version vector have made of it: the rows arrive together with
-the version vector, never before it. So a removed row needs no tombstone. A scheduler that has the commit which created
-a row, and lacks the row, has removed it.
+A scheduler's metadata always reflects exactly the commits in its version vector: the rows arrive together with the
+version vector, never before it. A removed row therefore needs no tombstone. If a scheduler has the commit that created
+a row but not the row, it has removed it.
 
-All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX for all
-queues and schedules. Each owner has a share of the total.
+All metadata is in memory, because it is small: at most METADATA_BYTES_MAX per row, and TOTAL_BYTES_MAX for all queues
+and schedules. Each owner has a share of the total.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class MetadataTable:
         self._rows: dict[MetadataKey, MetadataRow] = {}
         self._bytes: Counter[str] = Counter()  # the size charged to each owner
         self.version = 0  # incremented whenever a queue or a schedule changes
-        self.nodes: dict[int, NodeRow] = {}  # the values of the kind "node", by node id
-        self.schedulers: dict[int, VersionVector] = {}  # for those that are schedulers: the commits that they have
+        self.nodes: dict[int, NodeRow] = {}  # the rows of kind "node", by node ID
+        self.schedulers: dict[int, VersionVector] = {}  # the commits that each scheduler has
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
         """Replace all rows with the rows that were read from disk."""
@@ -45,28 +45,28 @@ class MetadataTable:
         self._reset(self._outbox.durable_metadata.values())
 
     def roll_back(self) -> None:
-        """Undo the changes that the outbox has dropped, because we have stopped leading."""
+        """Undo the changes that the outbox dropped when we stopped leading."""
         self._reset(self._outbox.written_metadata())
 
     def row(self, key: MetadataKey) -> MetadataRow | None:
-        """The row with this key, even a watermark that has only a number."""
+        """Return the row with this key, even if it is a watermark without a value."""
         return self._rows.get(key)
 
     def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
-        """The rows of one kind that have a value."""
+        """Iterate over the rows of one kind that have a value."""
         return (row for row in self._rows.values() if row.kind == kind and row.value)
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
-        """The row with this key; None if it is missing or has no value."""
+        """Return the row with this key, or None if it is missing or has no value."""
         row = self._rows.get((kind, owner, name))
         return row if row is not None and row.value else None
 
     def watermark(self, owner: str, name: str) -> float:
-        """The number of a watermark; 0 if the watermark does not exist."""
+        """Return a watermark's number, or 0 if it does not exist."""
         row = self._rows.get(("mark", owner, name))
         return row.number if row is not None else 0.0
 
-    # -- Our own decisions ---------------------------------------------------------------------------------------------
+    # -- Local changes -------------------------------------------------------------------------------------------------
 
     def change(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, now_utc: float, *, may_use_reserve: bool = False
@@ -94,7 +94,7 @@ class MetadataTable:
     def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
         """Build a row for the open commit.
 
-        If it replaces a row, it keeps the id of the commit that created that row.
+        If it replaces a row, it keeps the ID of the commit that created that row.
         """
         commit_id = self._outbox.commit_id
         before = self._rows.get(key)
@@ -122,7 +122,7 @@ class MetadataTable:
             if (row.owner, row.name) not in used:
                 self._write(row.removal())
 
-    # -- Rows of other schedulers --------------------------------------------------------------------------------------
+    # -- Rows from other schedulers ------------------------------------------------------------------------------------
 
     def apply(self, changes: Iterable[MetadataRow]) -> None:
         """Write the rows and removals of our leader's commit."""
@@ -138,10 +138,10 @@ class MetadataTable:
                 self._write(row)
 
     def merge(self, rows: Mapping[MetadataKey, MetadataRow], theirs: VersionVector) -> list[MetadataRow]:
-        """Merge all rows of another scheduler, which has the commits `theirs`. The caller adds these commits to our
-        version vector in the same commit.
+        """Merge all rows from another scheduler, whose version vector is `theirs`.
 
-        Returns the rows of queues and schedules that a concurrent change has overwritten or removed.
+        The caller adds `theirs` to our version vector in the same commit. Returns the queue and schedule rows that a
+        concurrent change overwrote or removed.
         """
         we_know = self._outbox.covers
         joined = {}
@@ -203,17 +203,17 @@ _Covers = Callable[[CommitId], bool]
 
 
 def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, theirs: _Covers) -> MetadataRow | None:
-    """Of two schedulers' rows with one key, the row that stays. A removal wins against any change of the same row.
+    """Return the winner of two schedulers' rows with the same key. A removal wins over any change to the same row.
 
-    `ours` and `theirs` tell whether each side has a commit. A side that lacks a row, but has the commit that created
-    it, has removed that row.
+    `ours` and `theirs` test whether each side has a commit. A side that has the commit that created a row, but not the
+    row, has removed it.
     """
     if mine is None:
         return None if other is None or ours(other.created) else other
     if other is None:
         return None if theirs(mine.created) else mine
     if mine.kind != "mark" and ours(other.created) != theirs(mine.created):
-        return mine if ours(other.created) else other  # One side has replaced the other's row with a new row.
+        return mine if ours(other.created) else other  # One side replaced the other's row with a new row.
     return other if _wins(other, mine) else mine
 
 
@@ -223,7 +223,7 @@ def _wins(row: MetadataRow, other: MetadataRow) -> bool:
 
 
 def _counted_bytes(row: MetadataRow | None) -> int:
-    """The size charged to a row's owner. Watermarks cannot be refused, so their schedule is charged in advance."""
+    """Return the size charged to a row's owner. Watermarks cannot be rejected, so their schedule pays in advance."""
     if row is None or row.is_removal or row.kind not in _SETTINGS:
         return 0
     size = ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)

@@ -1,4 +1,4 @@
-"""The nodes that the cluster knows, including disconnected nodes. Their rows are metadata, which only leaders write."""
+"""The nodes known to the cluster, including disconnected ones. Their rows are metadata, which only leaders write."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TERMS_MAX = 1000  # The newest terms in the row of a scheduler. This keeps the r
 
 
 class KnownNodes(Mapping[int, NodeRow]):
-    """The node rows that are on disk or are being written, by node id."""
+    """The node rows that are on disk or are being written, by node ID."""
 
     def __init__(self, outbox: Outbox, metadata: MetadataTable, ages: Ages) -> None:
         self._outbox = outbox
@@ -87,22 +87,24 @@ class KnownNodes(Mapping[int, NodeRow]):
         return node_id in self._metadata.schedulers
 
     def schedulers_without(self, commit_id: CommitId) -> Iterator[int]:
-        """The node ids of the schedulers whose rows do not say that they have this commit."""
+        """Yield the node IDs of the schedulers that are not known to have this commit."""
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
     def away(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
-        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
+        """Return recent schedulers not in `present`, which may have commits we are missing. Empty if the store is
+        shared.
+        """
         return [] if self._outbox.is_shared else self.recently_seen(now_utc, but=present)
 
     def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
-        """The schedulers that were in sync within the last AWAY_MAX_S, except those in `but`."""
+        """Return the schedulers that were in sync within the last OUT_OF_SYNC_S_MAX, except those in `exclude`."""
         rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
         return [row for row in rows if self._is_recent(row, now_utc)]
 
     def _is_recent(self, row: NodeRow, now_utc: float) -> bool:
-        """Whether a scheduler was in sync within AWAY_MAX_S.
+        """Whether a scheduler was in sync within the last OUT_OF_SYNC_S_MAX.
 
-        The clock may be wrong, so it is enough if either the clock or the running time of leaders (ages.py) says so.
+        The wall clock may be wrong, so being recent by either the wall clock or leader time (ages.py) is enough.
         """
         is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
         return is_recent_by_clock or self._ages.out_of_sync_s(row) < AWAY_MAX_S

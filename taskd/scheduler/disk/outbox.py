@@ -1,13 +1,13 @@
-"""Group commit: an effect waits until the rows that it depends on are durable, and on a leader also replicated.
+"""Group commit: an effect waits until the rows that it depends on are durable and, on a leader, replicated.
 
-While one commit is in flight, the next commit collects changes. So a commit holds one step when the scheduler is idle,
-and many steps when it is busy.
+While one commit is in flight, the next (open) commit collects changes. A commit thus holds one step when the scheduler
+is idle, and many when it is busy.
 
-This file enforces the one ordering rule of taskd: no effect leaves before the rows of its own step and of all earlier
-steps are durable on this node and, while any standby is in sync, on a standby too. New commits continue while earlier
-commits wait for a standby.
+This module enforces taskd's one ordering rule: no effect is released until the rows of its own step and of all earlier
+steps are durable on this node and, while any standby is in sync, on a standby too. New commits proceed while earlier
+ones wait for a standby.
 
-The *open* commit is the one that collects changes. An *lsn* is the number of a commit within its term.
+An lsn is a commit's sequence number within its term.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NO_COPY = "no standby keeps a copy, and min_replicas requires one: submit again 
 
 
 class Continue(Effect, frozen=True):
-    """Call `go_on` with the current time. The Node handles this effect itself, so the shell never sees it."""
+    """Call `callback` with the current time. The Node handles this effect itself, so the shell never sees it."""
 
     go_on: Callable[[float], None]
 
@@ -36,7 +36,7 @@ class Continue(Effect, frozen=True):
 class Outbox:
     """The rows that are not yet durable, and the effects that wait for them.
 
-    `version_vector` has the commits that are durable, and `recent_changes` the tasks that recent commits have changed.
+    `version_vector` holds the durable commits, and `recent_changes` the tasks that recent commits changed.
     """
 
     def __init__(self, *, is_shared: bool = False) -> None:
@@ -50,8 +50,8 @@ class Outbox:
         self.last_purge: CommitId | None = None
         # Unreplicated rows are those on disk, or being written, that `version_vector` does not cover.
         self.has_unreplicated = False
-        self._has_old_unreplicated = False  # unreplicated rows from before this process, which `recent_changes` lacks
-        self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its acknowledgement
+        self._has_old_unreplicated = False  # unreplicated rows from before this process, not in `recent_changes`
+        self.needs_copy = False  # a standby is (or just was) in sync: effects wait for its acknowledgment
         self.is_disk_low = False  # there is not enough free space for new tasks
         self.refuses_local = False  # a reply that would promise local durability becomes an error
         self._seq = 0
@@ -60,7 +60,7 @@ class Outbox:
         self._in_flight: _Batch | None = None
         # Batches that are durable on this node, and that no standby has acknowledged yet.
         self._awaiting_copy: deque[_Batch] = deque()
-        self._is_broken = False  # a commit failed: this process decides nothing any more
+        self._is_broken = False  # a commit failed: this process makes no more decisions
         self._immediate_effects: list[Effect] = []
 
     # -- Terms ---------------------------------------------------------------------------------------------------------
@@ -68,7 +68,7 @@ class Outbox:
     def load(
         self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
     ) -> None:
-        """Set the state that was read from disk at start-up."""
+        """Set the state that was read from disk at startup."""
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
@@ -111,7 +111,7 @@ class Outbox:
         return dropped
 
     def on_fenced(self, seq: int) -> None:
-        """Discard the commit in flight, which a shared database has refused because another scheduler leads.
+        """Discard the commit in flight, which a shared database rejected because another scheduler leads.
 
         If we still lead under the term of that commit, the caller must call `resign` first.
         """
@@ -128,15 +128,14 @@ class Outbox:
         self._open_batch.inserted[task.id] = task
 
     def update(self, task: Task) -> None:
-        """Write a task that has changed. The row gets the state that the task has when the commit is sent to the
-        disk."""
+        """Write a changed task. The row is encoded from the task's state at the time the commit is sent to disk."""
         if task.id not in self._open_batch.inserted:
             self._open_batch.updated[task.id] = task
             if self._open_batch.amended:
                 self._open_batch.amended.discard(task.id)
 
     def amend(self, task: Task) -> None:
-        """Write new information about a task whose state stays the same. That alone is not announced."""
+        """Write new information about a task whose state is unchanged. An amendment alone is not announced."""
         if task.id not in self._open_batch.inserted:
             if task.id not in self._open_batch.updated:
                 self._open_batch.amended.add(task.id)
@@ -150,7 +149,7 @@ class Outbox:
         self._open_batch.purged += ids
 
     def repeat_purge(self, task_id: bytes) -> None:
-        """Tell the standbys again that a task is purged, unless this commit writes it anew."""
+        """Resend a task's purge to the standbys, unless this commit writes the task again."""
         self._open_batch.purged_again.append(task_id)
 
     def write_received_rows(self, rows: Iterable[TaskRow]) -> None:
@@ -158,11 +157,11 @@ class Outbox:
         self._open_batch.received_rows += rows
 
     def follow_purge(self, purge: Purge) -> None:
-        """Remove what another scheduler has purged."""
+        """Remove the tasks that another scheduler purged."""
         self._open_batch.purges.append(purge)
 
     def advance_version_vector(self, commit_ids: Iterable[CommitId]) -> None:
-        """Advance the version vector to these commit ids with the next commit."""
+        """Advance the version vector to these commit IDs with the next commit."""
         version_vector = self._open_batch.version_vector
         for commit_id in commit_ids:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
@@ -171,7 +170,7 @@ class Outbox:
     def expect_unreplicated(self, *, has_unreplicated: bool) -> None:
         """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
 
-        Such rows exist when only a part of another scheduler's rows has arrived.
+        Such rows exist when only some of another scheduler's rows have arrived.
         """
         if has_unreplicated != self.has_unreplicated:
             self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
@@ -183,7 +182,7 @@ class Outbox:
     # -- Effects -------------------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: Message) -> None:
-        """Send a message: at once if AT_ONCE lists it, otherwise when everything written so far is durable."""
+        """Send a message: immediately if it is in SENT_IMMEDIATELY, else once everything written so far is durable."""
         do = self.at_once if type(message) in AT_ONCE else self.after_durable
         do(Send(node_id, message))
 
@@ -196,7 +195,7 @@ class Outbox:
         self._immediate_effects += effects
 
     def take_at_once(self) -> list[Effect]:
-        """Return the effects that do not wait. They must be carried out before the effects of release()."""
+        """Return the effects that do not wait. They must be executed before the effects from `release`."""
         effects = self._immediate_effects
         self._immediate_effects = []
         return effects
@@ -205,7 +204,7 @@ class Outbox:
 
     @property
     def commit_id(self) -> CommitId:
-        """The id of the open commit, which is collecting changes."""
+        """The ID of the open commit, which is collecting changes."""
         return CommitId(self.term, self.lsn)
 
     def covers(self, commit_id: CommitId) -> bool:
@@ -215,17 +214,17 @@ class Outbox:
         return any(commit_id.lsn <= batch.version_vector.get(commit_id.term, 0) for batch in self._batches())
 
     def written_metadata(self) -> list[MetadataRow]:
-        """The metadata that is durable, followed by the rows and removals of the commit in flight."""
+        """Return the durable metadata, followed by the rows and removals of the commit in flight."""
         in_flight = self._in_flight.metadata.values() if self._in_flight is not None else ()
         return [*self.durable_metadata.values(), *in_flight]
 
     def __contains__(self, task_id: bytes) -> bool:
-        """Whether a task's row is on its way to the disk."""
+        """Whether a task has a pending write."""
         in_flight = self._in_flight
         return task_id in self._open_batch or (in_flight is not None and task_id in in_flight)
 
     def will_announce(self, task_id: bytes) -> bool:
-        """Whether a change of a task's state is on its way to the disk. An amendment is no such change."""
+        """Whether a task has a pending state change. Amendments do not count."""
         batches = (self._open_batch, self._in_flight)
         return any(batch is not None and task_id in batch and task_id not in batch.amended for batch in batches)
 
@@ -248,7 +247,7 @@ class Outbox:
         """The number of commits that are durable on this node, but not yet on a standby."""
         return len(self._awaiting_copy)
 
-    # -- The disk ------------------------------------------------------------------------------------------------------
+    # -- Commits -------------------------------------------------------------------------------------------------------
 
     def release(self) -> list[Effect]:
         """Return the next commit, or else the effects that have nothing to wait for."""
@@ -269,7 +268,9 @@ class Outbox:
         return self._with_durability(effects, is_copied=is_last_commit_copied)
 
     def on_committed(self, seq: int) -> list[Effect]:
-        """The commit in flight is durable. Return the effects that waited for it, unless they also wait for a copy."""
+        """Handle the in-flight commit becoming durable. Return its effects, unless they must also wait for a
+        standby.
+        """
         batch = self._in_flight
         assert batch is not None
         assert seq == self._seq, (seq, self._seq)
@@ -278,11 +279,11 @@ class Outbox:
             self.version_vector.advance(commit_id)
         for row in batch.metadata.values():
             row.apply_to(self.durable_metadata)
-        # Free the rows: a batch that waits for a copy needs only its effects.
+        # Free the rows: a batch that is waiting for replication needs only its effects.
         batch.inserted = {}
         batch.updated = {}
         batch.received_rows = []
-        # The batch has no decisions of ours, so it needs no copy. Its effects only have to stay in order.
+        # The batch has none of our decisions, so it needs no replication. Its effects only have to stay in order.
         if not batch.lsn:
             if self._awaiting_copy:
                 self._awaiting_copy[-1].effects += batch.effects
@@ -292,12 +293,12 @@ class Outbox:
         return self._take_released()
 
     def on_copied(self, lsn: int) -> list[Effect]:
-        """A standby has acknowledged our term up to `lsn`. Return the effects that waited for these commits."""
+        """Record that a standby acknowledged our term up to `lsn`. Return the effects that waited for those commits."""
         self._copied_lsn = max(self._copied_lsn, lsn)
         return self._take_released()
 
     def do_without_copies(self) -> list[Effect]:
-        """Stop waiting for standbys, because none is in sync. Return the effects that waited for a copy."""
+        """Stop waiting for standbys, because none is in sync. Return the effects that were waiting for one."""
         self.needs_copy = False
         return self._take_released()
 
@@ -314,7 +315,7 @@ class Outbox:
         return released
 
     def _with_durability(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
-        """Return the effects, with the durability filled in for each reply that promises something."""
+        """Return the effects, with the durability filled in for each reply that promises it."""
         is_copied |= self.is_store_copied
         durability = "replicated" if is_copied else "local"
         is_refused = self.refuses_local and not is_copied
@@ -329,7 +330,7 @@ class Outbox:
         return answered
 
     def on_commit_failed(self) -> list[Effect]:
-        """Drop all waiting effects and release none in future, because a commit has failed.
+        """Drop all waiting effects and never release any again, because a commit failed.
 
         Returns the dropped effects, so that their clients can be notified.
         """
@@ -341,7 +342,7 @@ class Outbox:
         return dropped
 
     def _batches(self) -> list[_Batch]:
-        """All batches that can have waiting effects, oldest first."""
+        """Return all batches that can have waiting effects, oldest first."""
         if self._in_flight is None:
             return [*self._awaiting_copy, self._open_batch]
         return [*self._awaiting_copy, self._in_flight, self._open_batch]
@@ -349,7 +350,8 @@ class Outbox:
     def _next_commit(self) -> Commit:
         """Close the open batch, and return it as the Commit effect that is now in flight.
 
-        This encodes the changed tasks, notes them in `recent_changes`, and queues the announcement of their new states.
+        This encodes the changed tasks, records them in `recent_changes`, and queues the announcement of their new
+        states.
         """
         self._seq += 1
         batch = self._open_batch
@@ -430,7 +432,7 @@ class _Batch:
     )
 
     def __init__(self) -> None:
-        self.lsn = 0  # the commit's number in our term; 0 if the batch has no decisions of ours
+        self.lsn = 0  # the commit's number in our term; 0 if the batch has none of our decisions
         self.effects: list[Effect] = []
         self.greatest_term: Term | None = None
         self.inserted: dict[bytes, Task] = {}
@@ -450,7 +452,7 @@ class _Batch:
 
     @property
     def has_rows(self) -> bool:
-        """Whether the batch has anything to write: tasks, purges, or facts about the cluster and the database."""
+        """Whether the batch has anything to write: tasks, purges, metadata or replication state."""
         if self.inserted or self.updated or self.received_rows:
             return True
         if self.purged or self.purged_again or self.purges:

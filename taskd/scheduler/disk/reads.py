@@ -1,4 +1,4 @@
-"""The database reads that the core has requested. Each answer goes to the part that requested the read."""
+"""Tracks the core's database reads and routes each result to its requester."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from taskd.core.effects import Read
 from taskd.core.events import ReadDone
 from taskd.scheduler.disk.outbox import Outbox
 
-ReadEffect = Callable[[int], Read]  # A function that makes the Read effect, given a call number.
-Then = Callable[[Any, float], None]  # A callback that gets the answer to a read, and the current time.
+ReadEffect = Callable[[int], Read]  # Builds the Read effect, given a call number.
+Then = Callable[[Any, float], None]  # Receives a read's result and the current time.
 
-AT_ONCE_MAX = 64  # Reads in progress. The shell runs only a few at a time, so it does not need to queue more.
+AT_ONCE_MAX = 64  # The shell runs only a few reads at a time, so it does not need to queue more.
 
 
 class Reads:
-    """The reads in progress, by call number. Reads beyond AT_ONCE_MAX wait in a FIFO queue.
+    """The reads in progress, by call number. Reads beyond CONCURRENT_READS_MAX wait in a FIFO queue.
 
-    The queue needs no bound: a client, a worker or a scheduler waits for each read, and their numbers are bounded.
+    The queue needs no limit: each read has a client, worker or scheduler waiting for it, and their numbers are bounded.
     """
 
     def __init__(self, outbox: Outbox) -> None:
@@ -29,19 +29,19 @@ class Reads:
         self._last_call = 0
 
     def request(self, make: ReadEffect, then: Then) -> None:
-        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
+        """Request a read and call `callback` with the result, which includes everything that is durable now."""
         self._waiting.append((make, then))
         self._start_waiting()
 
     def on_answer(self, event: ReadDone, now: float) -> None:
-        """Pass the answer of a read to its callback, and start the next waiting read."""
+        """Pass a read's result to its callback, and start the next waiting read."""
         then, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)
         self._start_waiting()
         then(event, now)
 
     def _start_waiting(self) -> None:
-        """Start waiting reads, up to AT_ONCE_MAX. Changes are tracked during each read, to detect outdated answers."""
+        """Start waiting reads, up to the limit. Changes are tracked during each read, to detect stale results."""
         while self._waiting and len(self._in_progress) < AT_ONCE_MAX:
             make, then = self._waiting.popleft()
             self._last_call += 1

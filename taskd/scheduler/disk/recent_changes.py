@@ -1,4 +1,4 @@
-"""The tasks that changed most recently, so that a peer that is slightly behind is served without a table scan."""
+"""Tracks recently changed tasks, so that a peer that is slightly behind can catch up without a table scan."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class RecentChanges:
     def __init__(self, version_vector: VersionVector, ids_max: int = IDS_MAX) -> None:
         self.ids_max = ids_max
         self._floor = VersionVector(version_vector.commit_ids())  # changes up to these commits are unknown
-        # By task id, oldest change first. An OrderedDict, because a plain dict scans all deleted slots to find its
+        # By task ID, oldest change first. An OrderedDict, because a plain dict scans all deleted slots to find its
         # oldest item.
         self._last_changes: OrderedDict[bytes, _LastChange] = OrderedDict()
         self._read_count = 0
@@ -75,7 +75,7 @@ class RecentChanges:
             self._last_changes.pop(task_id, None)
 
     def forget_all(self) -> None:
-        """Forget all changes, for example after a purge of tasks whose ids are unknown."""
+        """Forget all changes, for example after a purge of tasks whose IDs are unknown."""
         self.forget_before(change.commit_id for change in self._last_changes.values())
         self._last_changes.clear()
 
@@ -92,7 +92,7 @@ class RecentChanges:
         return row is None or row.commit_id.rank() < last.commit_id.rank()
 
     def changed_between(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
-        """The tasks whose last change is covered by `ours` but not by `theirs`.
+        """Return the tasks whose last change is covered by `ours` but not by `theirs`.
 
         Returns None if some of these changes may have been forgotten.
         """

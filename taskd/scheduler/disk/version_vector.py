@@ -22,7 +22,7 @@ class VersionVector:
             self.advance(commit_id)
 
     def lsn_of(self, term: Term) -> int:
-        """The lsn up to which no commit of this term is missing."""
+        """Return the lsn up to which no commit of this term is missing."""
         return self._lsns.get(term, 0)
 
     def covers(self, commit_id: CommitId) -> bool:
@@ -35,7 +35,7 @@ class VersionVector:
             self._lsns[commit_id.term] = commit_id.lsn
 
     def commit_ids(self) -> tuple[CommitId, ...]:
-        """The last commit of each term, oldest term first. This is the form used on the wire and on disk."""
+        """Return the last commit of each term, oldest term first. This is the form used on the wire and on disk."""
         return tuple(sorted((CommitId(term, lsn) for term, lsn in self._lsns.items()), key=CommitId.rank))
 
     def __repr__(self) -> str:

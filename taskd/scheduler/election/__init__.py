@@ -1,1 +1,1 @@
-"""Which scheduler leads."""
+"""Leader election."""

@@ -1,11 +1,11 @@
-"""A claim to lead: make the term durable, collect the rows of all live schedulers, and load the tasks.
+"""Runs a leadership claim: persist the term, collect the rows of all live schedulers, and load the tasks.
 
     term durable ─▶ Claim to every live scheduler ─▶ pages and unreplicated rows merged ─▶ tasks loaded ─▶ won
     in a shared database: term durable ─▶ everything loaded ─▶ won
 
-A scheduler stores the new term before it answers, and then decides nothing in a lower term. So the new leader starts
-with everything that any live standby has acknowledged to the previous leader. A scheduler that dies during the claim is
-skipped. Rows that only this scheduler has are merged when it returns.
+A scheduler stores the new term before responding, and then makes no decisions in a lower term. The new leader therefore
+starts with everything that any live standby acknowledged to the previous leader. A scheduler that dies during the claim
+is skipped, and rows that only it has are merged when it returns.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LOADED_AT_ONCE = 500  # Groups of tasks with the same scheduling class and prior
 
 
 class Candidate:
-    """One attempt to become leader. On success, `won` is called with the new Leader."""
+    """One attempt to become leader. On success, `on_won` is called with the new Leader."""
 
     def __init__(self, context: LeaderContext, won: Callable[[Leader, float], None]) -> None:
         self.term = context.term
@@ -36,7 +36,7 @@ class Candidate:
         self.merger = Merger(context, self._leader.worker_expiry.on_row_merged)
         self._on_won = won
         self._had_unreplicated = False
-        # Schedulers that have not yet sent all their pages. Our own id is included until our term is durable.
+        # Schedulers that have not yet sent all their pages. Our own ID is included until our term is durable.
         self._awaited_schedulers = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
@@ -50,7 +50,7 @@ class Candidate:
             self.request_rows(node_id)
 
     def request_rows(self, node_id: int) -> None:
-        """Ask a scheduler for the rows that we lack. Also called for a scheduler that connects during the claim."""
+        """Request the rows that we are missing from a scheduler. Also called if one connects during the claim."""
         if self.is_loading or self._outbox.is_shared:
             return
         self._awaited_schedulers[node_id] = None
@@ -67,7 +67,7 @@ class Candidate:
         self._context.is_over = True
 
     def _stop_waiting_for(self, node_id: int, now: float) -> None:
-        """Note that a scheduler has sent all its rows or is gone. After the last scheduler, start loading the tasks."""
+        """Record that a scheduler has sent all its rows or is gone. After the last one, start loading the tasks."""
         self._awaited_schedulers.pop(node_id, None)
         if not self._awaited_schedulers and not self.is_loading:
             self.is_loading = True
@@ -108,17 +108,17 @@ class Candidate:
         self._context.after_commit(lambda now: self._rewrite_unreplicated(after or b""))
 
     def _read_backlog(self, after: bytes) -> None:
-        """Read the next page of unfinished tasks, with ids above `after`."""
+        """Read the next page of unfinished tasks, with IDs above `after`."""
         self._context.read(lambda call: ReadBacklog(call, after), self._on_backlog_read)
 
     def _on_backlog_read(self, event: BacklogRead, now: float) -> None:
         self._load_parts(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
 
     def _load_parts(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
-        """Load the parts of one page, each part in a separate turn. After the last page, the claim is won."""
+        """Load the parts of one page, one per tick. After the last page, the claim is won."""
         self._leader.load(parts[0], now)
         if parts[1:]:
-            # An empty read ends this turn, and its answer starts the next turn.
+            # An empty read yields: it ends this tick, and its result starts the next.
             self._context.read(lambda call: ReadRows(call, []), lambda _, now: self._load_parts(parts[1:], after, now))
         elif after is not None:
             self._read_backlog(after)

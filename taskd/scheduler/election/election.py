@@ -1,9 +1,9 @@
-"""Decides which scheduler should lead: the live scheduler with the lowest node id, once no node reports a leader.
+"""Decides which scheduler should lead: the live one with the lowest node ID, once no node reports a leader.
 
-The node id only selects the candidate. Terms decide what is valid: each new leader has a term that is greater than all
-earlier terms. This file tracks the connected nodes and the leaders that they report. candidate.py carries out a claim.
+The node ID only selects the candidate. Terms decide what is valid: each new leader has a term greater than all earlier
+ones. This module tracks the connected nodes and the leaders that they report.
 
-A *claim* is a scheduler's attempt to become leader. The other schedulers *grant* or *deny* it.
+A claim is a scheduler's attempt to become leader, which the other schedulers grant or deny. See candidate.py.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from taskd.scheduler.election.other_versions import OtherVersions
 
 JOIN_S = 0.6  # Long enough to find a scheduler on the LAN: discovery takes about 0.1 s, a handshake 0.02 s.
 DENIED_WAIT_S = 0.2
-GRANT_S = 60.0  # We stop waiting for a candidate that neither leads nor takes any rows for this long.
+GRANT_S = 60.0  # Stop waiting for a candidate that neither leads nor acknowledges any rows for this long.
 HEARTBEAT_TIMEOUT_S = 2.0  # The timeout for a leader's heartbeat in a shared database, which is written twice a second.
 REPORT_WAIT_S = 2.0  # How long we wait for a new peer to report which leader it follows.
-SCHEDULER_REPORT_WAIT_S = 5.0  # The report of a scheduler waits for its commits, and it may be the leader.
+SCHEDULER_REPORT_WAIT_S = 5.0  # A scheduler's report waits for its commits, and it may be the leader.
 
 
 class _Peer(Struct, eq=False):
@@ -46,12 +46,12 @@ class Election:
         self.node = node
         self.greatest_term: Term | None = None  # the greatest term seen, durable or about to be
         self.followed_term: Term | None = None  # the term of the leader that we are connected to
-        self.granted_term: Term | None = None  # of a candidate whose claim we answered, and that does not lead yet
+        self.granted_term: Term | None = None  # of a candidate whose claim we granted, and that is not leading yet
         self.other_versions = OtherVersions()
         self.is_dialling = False  # see DiallingChanged
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
-        self._joined_at: float | None = None  # until this time we only look for other nodes
+        self._joined_at: float | None = None  # until this time we only discover other nodes
         # We do not claim before this time, because a leader may come back, or the scheduler that denied us may lead.
         self._wait_until = 0.0
         self._leader_lost_at = -HEARTBEAT_TIMEOUT_S  # when the connection to a leader last broke
@@ -59,16 +59,16 @@ class Election:
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def join(self, now: float, wait_s: float = JOIN_S) -> None:
-        """Look for other nodes for `wait_s` before any claim. Called at start-up and after the process was paused."""
+        """Discover other nodes for `wait_s` before claiming. Called at startup and after the process was paused."""
         self._joined_at = now + wait_s
 
     def end_search(self, now: float) -> None:
-        """End the search for other nodes early, because we are in sync and so have the cluster's tasks."""
+        """End discovery early, because we are in sync and therefore have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
         self.is_dialling = False
 
     def next_deadline(self, now: float) -> float | None:
-        """The next time when may_claim can change without an event, or None."""
+        """Return the next time at which `may_claim` can change without an event, or None."""
         times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
         if self.granted_term is not None:
             times.append(self._granted_until)
@@ -76,7 +76,7 @@ class Election:
         upcoming = [time for time in times if time is not None and time > now]
         return min(upcoming, default=None)
 
-    # -- Others --------------------------------------------------------------------------------------------------------
+    # -- Peers ---------------------------------------------------------------------------------------------------------
 
     def on_peer_up(self, node: NodeInfo, now: float) -> None:
         if node.node_id != self.node.node_id:
@@ -86,7 +86,7 @@ class Election:
             self.other_versions.forget(node.node_id)
 
     def on_peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
-        """Remove a peer. If a leader or candidate disconnected without Goodbye, wait a moment for it to reconnect."""
+        """Remove a peer. If a leader or candidate disconnected without Goodbye, wait briefly for it to reconnect."""
         self._peers.pop(node_id, None)
         if self.followed_term is not None and self.followed_term.node_id == node_id:
             self._leader_lost_at = now
@@ -103,7 +103,7 @@ class Election:
             self.granted_term = None
 
     def schedulers(self) -> Iterator[NodeInfo]:
-        """The other schedulers that are connected, lowest id first."""
+        """Iterate over the other connected schedulers, lowest ID first."""
         return (self._peers[node_id].info for node_id in sorted(self._peers) if self._peers[node_id].is_scheduler)
 
     def may_lead(self, node_id: int) -> bool:
@@ -155,7 +155,7 @@ class Election:
                 self.followed_term = None
 
     def grant(self, term: Term, now: float) -> None:
-        """Wait for the candidate of this term. Called again for each page that the candidate takes."""
+        """Wait for this term's candidate. Called again for each page that the candidate acknowledges."""
         self.followed_term = None
         self.granted_term = term
         self._granted_until = now + GRANT_S
@@ -167,11 +167,11 @@ class Election:
     # -- Our own claim -------------------------------------------------------------------------------------------------
 
     def is_ready(self, now: float) -> bool:
-        """Whether we have looked for other nodes long enough."""
+        """Whether node discovery has run long enough."""
         return self._joined_at is not None and now >= self._joined_at and not self.is_dialling
 
     def may_claim(self, now: float) -> bool:
-        """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower id would claim."""
+        """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower ID would claim."""
         if self.followed_term is not None:
             return False
         if self.granted_term is not None and now < self._granted_until:
@@ -183,7 +183,7 @@ class Election:
         return all(not self._is_in_the_way(peer, now) for peer in self._peers.values())
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
-        """Whether this peer keeps us from claiming: it may know another leader, or it would lead and has a lower id."""
+        """Whether this peer prevents our claim: it may know another leader, or it would lead and has a lower ID."""
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
         if peer.follows is not None and peer.follows.node_id != self.node.node_id:
@@ -206,13 +206,13 @@ class Election:
         return "no scheduler leads: they are about to agree on one"
 
     def next_term(self) -> Term:
-        """Create a term of our own that is greater than all known terms."""
+        """Create a term for this node that is greater than all known terms."""
         epoch = self.greatest_term.epoch + 1 if self.greatest_term is not None else 1
         self.greatest_term = Term(epoch, self.node.node_id, self.node.boot)
         return self.greatest_term
 
     def on_heartbeat(self, term: Term | None, now: float) -> None:
-        """Postpone our claim: the shared database has a heartbeat of `term`, or (None) does not answer.
+        """Postpone our claim because the shared database has a heartbeat for `term`, or is not responding (None).
 
         A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
         """
@@ -221,5 +221,5 @@ class Election:
             self._wait_until = max(self._wait_until, now + HEARTBEAT_TIMEOUT_S)
 
     def on_denied(self, now: float) -> None:
-        """Our claim was not granted: try again a little later."""
+        """Back off briefly after our claim was denied."""
         self._wait_until = max(self._wait_until, now + DENIED_WAIT_S)

@@ -1,8 +1,7 @@
-"""Moves a scheduler between its states: following, claiming, leading, handing over and stepping down.
+"""A scheduler's leadership state machine: following, claiming, leading, handing over and stepping down.
 
-election.py decides which scheduler should lead, candidate.py carries out a claim, and leader/leader.py runs one term.
-
-A *claim* is an attempt to become leader. A leader is *quiesced* while it must not decide anything (quiesce.py).
+election.py decides which scheduler should lead, candidate.py runs a claim, and leader/leader.py runs one term. A leader
+is quiesced while it must not make decisions (quiesce.py).
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ class _ReceivedClaim(NamedTuple):
 
 
 class _LostLeader(NamedTuple):
-    """A leader that we have lost while we were in sync, and the commits that it had."""
+    """A leader that we lost while in sync, and the commits that it had."""
 
     node: msg.NodeInfo
     lost_utc: float
@@ -57,16 +56,15 @@ class Leadership:
         self._signer = common.signer
         self._page_sender = common.sender
         self._standby = standby
-        self._unanswered_claim: _ReceivedClaim | None = None  # answered once all our rows are durable
+        self._unanswered_claim: _ReceivedClaim | None = None  # responded to once all our rows are durable
         self._last_leader: _LostLeader | None = None
-        # What we have last broadcast: the term that we follow, and whether we are willing to lead.
+        # What we last broadcast: the term that we follow, and whether we are willing to lead.
         self._announced_term: msg.Term | None = None
         self._announced_may_lead = False
         self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def call_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
-        """Call `do` with the leader. The call is deferred while the leader is quiesced, and dropped if we do not
-        lead."""
+        """Call `action` with the leader. It is deferred while the leader is quiesced, and dropped if we do not lead."""
         if self.quiesce:
             self.quiesce.defer(partial(self.call_leader, do))
         elif self.leader is not None:
@@ -119,14 +117,14 @@ class Leadership:
         self.election.is_dialling = event.is_dialling
 
     def _remember_lost_leader(self, node: msg.NodeInfo | None, now: float) -> None:
-        """Remember which commits the leader had that we stop following, so that we can store that if we lead next."""
+        """Remember the commits of the leader that we stop following, so that we can store them if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
             self._last_leader = _LostLeader(node, self._common.utc(now), self._standby.leader_commits())
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Handle another live node with our id.
+        """Handle another live node that has our node ID.
 
-        We exit if we are the newcomer, which is still looking for other nodes. Otherwise we log an error.
+        Exit if we are the newcomer, meaning that we are still discovering other nodes. Otherwise log an error.
         """
         reason = event.text(self._node.node_id)
         if self._followed_term is None and not self.election.is_ready(now):
@@ -134,7 +132,7 @@ class Leadership:
         else:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
-    # -- Schedulers of other versions ----------------------------------------------------------------------------------
+    # -- Schedulers with other protocol versions -----------------------------------------------------------------------
 
     @property
     def leads_or_claims(self) -> bool:
@@ -144,7 +142,7 @@ class Leadership:
         self.election.other_versions.on_refused(event, now)
 
     def _yield_to_newer_version(self, now: float) -> None:
-        """Stop leading if a newer scheduler leads too, or if it waits for us although we have no workers."""
+        """Step down if a newer-version scheduler also leads, or is waiting for us while we have no workers."""
         others = self.election.other_versions
         if (newer_leader := others.newer_leader(now)) is not None:
             self._drop_claim()
@@ -186,11 +184,11 @@ class Leadership:
         return self.leader.term if self.leader is not None else self.election.followed_term
 
     def _own_status(self, now: float) -> tuple[msg.Term | None, bool]:
-        """What we report to other nodes: the term that we follow, and whether we are willing to lead."""
+        """Return what we report to other nodes: the term that we follow, and whether we are willing to lead."""
         return self._followed_term, self.election.is_ready(now) and not self.is_stopping
 
     def _leading_message(self, now: float) -> msg.Leading:
-        """The message that reports which leader we follow."""
+        """Build the message that reports which leader we follow."""
         term, may_lead = self._own_status(now)
         signature = self._signer.sign_term(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, signature, self.files_port)
@@ -213,7 +211,7 @@ class Leadership:
         self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """Register a worker. Its message names the greatest term that it has obeyed, which may be new to us."""
+        """Register a worker. Its message carries the greatest term that it has obeyed, which may be new to us."""
         term = message.term
 
         def learn() -> None:
@@ -233,9 +231,9 @@ class Leadership:
         self.call_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
     def _observe_term(self, sender: int, learn: Callable[[], None], now: float) -> bool:
-        """Call `learn`, which records a term from a node. If the term is the greatest so far, store it and obey it.
+        """Call `record_term`, which records a node's term. If it is the greatest so far, persist it and obey it.
 
-        Returns False for an invalid term, which is logged once for each connection and has no other effect.
+        Returns False for an invalid term, which is logged once per connection and otherwise ignored.
         """
         before = self.election.greatest_term
         try:
@@ -257,7 +255,7 @@ class Leadership:
     # -- Claims --------------------------------------------------------------------------------------------------------
 
     def advance_election(self, now: float) -> None:
-        """At the end of a turn, start a claim or a hand-over if one is due, and answer another scheduler's claim."""
+        """At the end of a tick, start a claim or handover if one is due, and respond to another scheduler's claim."""
         self._yield_to_newer_version(now)
         if self.leader is not None:
             successor = self.leader.standbys.hand_over_to(now) if not self.quiesce else None
@@ -289,10 +287,10 @@ class Leadership:
         leader.begin(list(self.election.schedulers()), now, is_behind=self._may_lack_commits(now))
 
     def _may_lack_commits(self, now: float) -> bool:
-        """Whether an earlier leader may have made commits that we lack. Tasks that must not run twice then wait."""
+        """Whether an earlier leader may have commits that we are missing. If so, at-most-once tasks must wait."""
         if self._common.is_shared:
             return False  # All schedulers use the same database.
-        # It is not enough to have been in sync for a moment: a leader that has just begun may itself lack commits.
+        # Being in sync only briefly is not enough: a leader that just started may itself be missing commits.
         in_sync_since = self._standby.in_sync_since
         return in_sync_since is None or now < in_sync_since + self._common.settings.restart_grace_s
 
@@ -317,8 +315,9 @@ class Leadership:
                 self._outbox.at_once(effect)
 
     def _step_down(self, reason: str, now: float) -> None:
-        """Stop leading. Changes that are not yet durable were never promised, and clients retry with the next
-        leader."""
+        """Stop leading. Changes that are not yet durable were never acknowledged, so clients retry with the next
+        leader.
+        """
         assert self.leader is not None
         self._log("warning", "stepping down", reason=reason, epoch=self.leader.term.epoch)
         self.leader.close()
@@ -327,7 +326,7 @@ class Leadership:
         self.quiesce.end(now)  # The deferred calls now find that we do not lead.
 
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
-        """Another scheduler wants to lead: obey its term. It gets the rows that it lacks once they are durable."""
+        """Obey the term of another scheduler that wants to lead. It is sent its missing rows once they are durable."""
         if message.term.node_id != sender:
             self._outbox.at_once(Disconnect(sender, "it claimed leadership for another node"))
             return
@@ -340,13 +339,13 @@ class Leadership:
         self._unanswered_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
-        """The receiver has made one of our pages durable."""
+        """Handle the acknowledgment that one of our pages is durable at the receiver."""
         if message.term == self.election.granted_term and sender == message.term.node_id:
             self.election.grant(message.term, now)
         self._page_sender.on_page_taken(sender, message)
 
     def on_denied(self, sender: int, message: msg.Denied, now: float) -> None:
-        """Our term was refused: a greater term exists, or the sender follows another leader."""
+        """Handle a rejection of our term: a greater term exists, or the sender follows another leader."""
         greatest = message.greatest
         if greatest is not None and not self._observe_term(sender, lambda: self.election.observe_term(greatest), now):
             return
@@ -359,20 +358,20 @@ class Leadership:
         self._observe_term(self._node.node_id, lambda: self.election.observe_term(term), now)
 
     def abandon_term(self, term: msg.Term, now: float) -> None:
-        """Stop leading or claiming under `term`, because the shared database refuses its commits."""
+        """Stop leading or claiming under `term`, because the shared database rejects its commits."""
         if self.leader is not None and self.leader.term == term:
             self._step_down("the database has forgotten this term", now)
         elif self.claim is not None and self.claim.term == term:
             self._drop_claim()
 
-    # -- Pauses and hand-overs -----------------------------------------------------------------------------------------
+    # -- Pauses and handovers ------------------------------------------------------------------------------------------
 
     def on_stalled(self, event: ev.Stalled, now: float) -> None:
-        """This process was paused, and another scheduler may lead by now. Look for other nodes before deciding."""
+        """After this process was paused, check for a newer leader before making any decisions."""
         leads = self.leader is not None
         self._log("warning", "this process was paused", seconds=round(event.duration_s, 1), leads=leads)
         if not leads:
-            self._drop_claim()  # The schedulers that we asked may have restarted, and forgotten our claim.
+            self._drop_claim()  # The schedulers that we contacted may have restarted and lost our claim.
             self.election.join(now)
         elif self._nodes.away(self._common.utc(now), (self._node.node_id,)):
             # A leader that is handing over also waits this long, because its successor may lead by now.
@@ -388,15 +387,15 @@ class Leadership:
                 self.quiesce.begin(QuiesceReason.AWAITING_SUCCESSOR, now + SUCCESSOR_WAIT_S)
 
     def _hand_over(self, successor: int, now: float) -> None:
-        """Start a hand-over: decide nothing new, and notify the successor once it has all commits."""
+        """Start a handover: make no new decisions, and notify the successor once it has all commits."""
         self._log("info", "handing over", to=successor)
         self.quiesce.begin(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
     def end_turn(self, effects: list[Effect], now: float) -> None:
-        """As the last step of a turn, continue a hand-over, and report a change of leaders to the other nodes.
+        """As the last step of a tick, advance any handover and report a leader change to the other nodes.
 
-        `effects` are those of this round. A `Continue` among them may still write, as the end of a merge does.
-        The hand-over then waits for the next round.
+        `effects` are this round's effects. A `Continue` among them may still write (as the end of a merge does), in
+        which case the handover waits for the next round.
         """
         if self.leader is not None:
             standbys = self.leader.standbys
@@ -404,7 +403,7 @@ class Leadership:
                 if standbys.in_sync:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
-                    self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this turn.
+                    self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this tick.
             if self.quiesce.why is QuiesceReason.FINISHING:
                 may_still_write = any(type(effect) is Continue for effect in effects)
                 if not may_still_write:
@@ -419,7 +418,7 @@ class Leadership:
             self.quiesce.begin(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
 
     def on_hand_over(self, sender: int, message: msg.HandOver, now: float) -> None:
-        """Claim the lead at our leader's request, once all of its commits are durable here."""
+        """Claim leadership at our leader's request, once all of its commits are durable here."""
         term = message.term
         if self._standby.term != term or sender != term.node_id or self.is_stopping:
             return
@@ -434,7 +433,7 @@ class Leadership:
         self._outbox.after_durable(Continue(claim))
 
     def _on_quiesce_timeout(self, now: float) -> None:
-        """Continue leading after a quiesce has timed out: the wait after a pause is over, or the hand-over failed.
+        """Continue leading after a quiesce has timed out: the wait after a pause is over, or the handover failed.
 
         A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
         """
@@ -449,7 +448,7 @@ class Leadership:
             self.quiesce.end(now)
 
     def next_deadline(self, now: float) -> float | None:
-        """When on_ticked has something to do, or `advance_election` may decide differently; monotonic."""
+        """Return the monotonic time at which `on_ticked` has work, or `advance_election` may decide differently."""
         return earliest(self.election.next_deadline(now), self.quiesce.until)
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:

@@ -1,7 +1,7 @@
-"""Keeps schedulers with different versions of the protocol from leading at the same time.
+"""Prevents schedulers with different protocol versions from leading at the same time.
 
-Such schedulers share no terms and no rows. They only refuse each other several times a second, and each refusal reports
-whether its sender leads. The rules are in "Versions" in docs/protocol.md.
+Such schedulers share no terms and no rows. They only reject each other several times a second, and each rejection
+reports whether its sender is leading. The rules are in "Versions" in docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from taskd.core.events import VersionRefused
 
-# How long a refusal counts. Long enough for a leader to restart with the new version, so that the next leader gets its
-# rows before it decides anything.
+# How long a rejection stays valid. Long enough for a leader to restart with the new version, so that the next leader
+# gets its rows before making any decisions.
 REFUSAL_VALID_S = 5.0
 # How long a leader without workers keeps a newer scheduler waiting. Longer than a worker needs to restart and connect.
 WITHOUT_WORKERS_S = 10.0
@@ -26,25 +26,25 @@ class _OtherScheduler(Struct):
 
     @property
     def blocks_until(self) -> float:
-        """Until when this scheduler keeps us from claiming."""
+        """Until when this scheduler prevents us from claiming."""
         if self.is_newer:
             return max(self.leads_until, self.may_lead_until)
         return self.leads_until
 
 
 class OtherVersions:
-    """The schedulers of other versions that have answered lately."""
+    """The schedulers with other protocol versions that responded recently."""
 
     def __init__(self) -> None:
-        self._schedulers: dict[int, _OtherScheduler] = {}  # the latest answer is last
+        self._schedulers: dict[int, _OtherScheduler] = {}  # ordered by latest response
         self._without_workers_since: float | None = None
 
     def on_refused(self, event: VersionRefused, now: float) -> None:
-        """Record whether a scheduler of another version leads or would lead, as its refusal reports."""
+        """Record whether a scheduler with another version leads or would lead, as reported in its rejection."""
         if not event.is_scheduler:
             return
         earlier = self._schedulers.pop(event.node_id, None)
-        # "I lead" is not taken back before it expires. After a hand-over, the successor's answer may come a bit later.
+        # "I lead" holds until it expires: after a handover, the successor's response may arrive a bit later.
         leads_until = earlier.leads_until if earlier is not None else now
         if event.leads:
             leads_until = now + REFUSAL_VALID_S
@@ -58,12 +58,12 @@ class OtherVersions:
         self._schedulers.pop(node_id, None)
 
     def next_deadline(self, now: float) -> float | None:
-        """When the next answer that keeps us from claiming expires."""
+        """Return when the next rejection that prevents us from claiming expires."""
         times = [other.blocks_until for other in self._schedulers.values()]
         return min((time for time in times if time > now), default=None)
 
     def why_not_claim(self, now: float) -> str:
-        """Why this scheduler must not claim, for a user. Empty if no scheduler of another version is in the way."""
+        """Explain to a user why this scheduler must not claim. Empty if no other-version scheduler blocks it."""
         blocking = [other for other in self._schedulers.values() if now < other.blocks_until]
         for other in blocking:
             if now < other.leads_until:
@@ -74,21 +74,23 @@ class OtherVersions:
         return ""
 
     def newer_leader(self, now: float) -> str | None:
-        """The name of a scheduler that leads with a newer version."""
+        """Return the name of a scheduler that is leading with a newer version, if any."""
         for other in self._schedulers.values():
             if other.is_newer and now < other.leads_until:
                 return other.name
         return None
 
     def newer_candidate(self, now: float) -> str | None:
-        """The name of a scheduler that would lead with a newer version."""
+        """Return the name of a scheduler that would lead with a newer version, if any."""
         for other in self._schedulers.values():
             if other.is_newer and now < other.may_lead_until:
                 return other.name
         return None
 
     def has_blocked_too_long(self, now: float, *, blocks_without_workers: bool) -> bool:
-        """Record whether we lead no worker while a newer scheduler waits. Returns whether that has lasted too long."""
+        """Record whether we lead without workers while a newer scheduler waits. Returns whether that lasted too
+        long.
+        """
         if not blocks_without_workers:
             self._without_workers_since = None
             return False

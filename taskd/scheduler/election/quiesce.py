@@ -1,6 +1,6 @@
-"""A period in which the leader must not decide: after its process was paused, or during a hand-over.
+"""Quiescing: the leader makes no decisions after its process was paused, or during a handover.
 
-Requests are deferred meanwhile. They are handled when the leader continues, or are retried with the next leader.
+Requests are deferred in the meantime. They are handled when the leader continues, or retried with the next leader.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
-# The time limit for each step of a hand-over: making everything durable, and the successor's claim. After a timeout,
+# The time limit for each step of a handover: making everything durable, and the successor's claim. After a timeout,
 # the leader continues to lead.
 HAND_OVER_S = 1.0
 
@@ -16,7 +16,7 @@ SUCCESSOR_WAIT_S = 5.0  # How long a stopping leader waits for a standby that is
 
 
 class QuiesceReason(Enum):
-    """What a leader waits for."""
+    """What a quiesced leader is waiting for."""
 
     LOOKING_AROUND = "it was stalled, and is checking for a newer leader"
     AWAITING_SUCCESSOR = "it stops once another scheduler is in sync"
@@ -25,11 +25,11 @@ class QuiesceReason(Enum):
 
 
 class Quiesce:
-    """The leader's current quiesce, with the calls that it defers. False if the leader is not quiesced."""
+    """The leader's current quiesce and its deferred calls. Falsy if the leader is not quiesced."""
 
     def __init__(self) -> None:
         self.why: QuiesceReason | None = None
-        self.successor: int | None = None  # the node id of the next leader
+        self.successor: int | None = None  # the node ID of the next leader
         self.until: float | None = None
         self._deferred: list[Callable[[float], None]] = []
 
@@ -37,7 +37,7 @@ class Quiesce:
         return self.why is not None
 
     def begin(self, why: QuiesceReason, until: float, successor: int | None = None) -> None:
-        """Start a quiesce, or move to the next step of a hand-over."""
+        """Start a quiesce, or move to the next step of a handover."""
         self.why = why
         self.until = until
         self.successor = successor if successor is not None else self.successor
@@ -46,7 +46,7 @@ class Quiesce:
         self._deferred.append(event)
 
     def end(self, now: float) -> None:
-        """End the quiesce, and make the deferred calls."""
+        """End the quiesce and run the deferred calls."""
         deferred = self._deferred
         self._deferred = []
         self.why = self.successor = self.until = None

@@ -1,1 +1,1 @@
-"""What the leader decides: placement, retries, dependencies and schedules."""
+"""The leader's decisions: placement, retries, dependencies and schedules."""

@@ -1,8 +1,10 @@
-"""Whether new tasks fit into their owner's share of unfinished tasks, scheduling classes, names of limits, arrays and
-job numbers.
+"""Admission control: checks new tasks against their owner's quotas.
 
-A *list* is a long submission that arrives in parts. It is admitted as a whole with its first part, and the capacity for
-its *rest* is then *promised*. The *reserve* is the part of each bound that only administrators may use (shares.py).
+Quotas cover unfinished tasks, scheduling classes, limit names, arrays and job numbers.
+
+A long submission (a list) arrives in parts. It is admitted as a whole with its first part, and capacity is then
+reserved for the remaining parts. `may_use_reserve` grants access to the part of each limit that is set aside for
+administrators (shares.py).
 """
 
 from __future__ import annotations
@@ -18,32 +20,31 @@ from taskd.errors import Overloaded
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.shares import share
 
-LIMITS_MAX = 1000  # The most distinct limit names in use. One answer of the API lists them all.
-ARRAYS_MAX = 10_000  # Unfinished arrays. Each turn visits the arrays that wait to write entries.
+LIMITS_MAX = 1000  # Distinct limit names in use. One API response lists them all.
+ARRAYS_MAX = 10_000  # Unfinished arrays. Each tick visits the arrays that are waiting to materialize tasks.
 ITEMS_BYTES_MAX = 256 << 20  # Total size of the items of all unfinished arrays. The items are kept in memory.
-# Entries of Slurm job arrays that are accepted in one day. An array takes the job numbers of all its entries at once,
-# even if it is cancelled. With this bound, arrays need 20 days to make the job numbers wrap around.
+# Slurm job array tasks accepted per day. An array takes the job numbers of all its tasks up front, even if it is
+# cancelled. With this limit, arrays need 20 days to make the job numbers wrap around.
 JOB_ENTRIES_MAX = 10_000_000
 DAY_S = 86_400.0
 
 
 class Admission:
-    """Checks submissions against their owner's shares."""
+    """Checks submissions against their owner's quotas."""
 
     def __init__(self, context: LeaderContext, counts: Counts) -> None:
         self._context = context
         self._counts = counts
-        # Tasks that are admitted but not counted yet. The key is ("list", its id) for the later parts of a list, or
-        # ("call", its number) for a retry.
+        # Tasks that are admitted but not counted yet. The key is ("list", list ID) for the later parts of a list, or
+        # ("call", call number) for a retry.
         self.promised: dict[tuple[str, int], Demand] = {}
-        # Entries of Slurm job arrays that each owner has submitted since the day started.
+        # Slurm job array tasks that each owner has submitted since the day started.
         self._job_entries: Counter[str] = Counter()
         self._job_entries_total = 0
         self._day_ends_at = 0.0
 
     def admit(self, event: Submitted, now: float) -> Overloaded | None:
-        """Returns why a submission does not fit. If it fits, returns None and reserves capacity for the rest of its
-        list."""
+        """Return an error if a submission does not fit. Otherwise reserve capacity for the rest of its list."""
         if ("list", event.list_id) not in self.promised and (event.tasks or event.rest is not None):
             demand = _demand_with_rest(event)
             if why := self._why_refused(demand, event.may_use_reserve, now):
@@ -62,7 +63,7 @@ class Admission:
         self.promised.pop(("list", list_id), None)
 
     def reserve(self, event: Submitted) -> None:
-        """Count admitted tasks that are accepted only after a read, so that other tasks do not take their place."""
+        """Reserve capacity for admitted tasks that are accepted only after a read, so that others cannot take it."""
         specs = [task.spec for task in event.tasks]
         self.promised["call", event.call] = demand_of(specs[0].owner, specs)
 
@@ -71,7 +72,7 @@ class Admission:
         del self.promised["call", event.call]
 
     def room_for_entries(self, owner: str) -> int:
-        """How many entries the arrays of this owner may get now."""
+        """Return how many tasks this owner's arrays may materialize now."""
         own, of_others = self._own_and_other_tasks(owner)
         return max(0, share(self._context.settings.queued_max, of_others, may_use_reserve=False) - own)
 
@@ -86,12 +87,11 @@ class Admission:
         )
 
     def _promised_to(self, owner: str) -> Demand:
-        """The total demand of this owner's tasks that are admitted, but not accepted yet."""
+        """Return the total demand of this owner's tasks that are admitted but not yet accepted."""
         return sum((rest for rest in self.promised.values() if rest.owner == owner), Demand(owner))
 
     def _own_and_other_tasks(self, owner: str) -> tuple[int, int]:
-        """The unfinished tasks of this owner, and of all others. Both include admitted tasks that are not stored
-        yet."""
+        """Count the unfinished tasks of this owner and of all others, including admitted tasks not yet stored."""
         own = self._counts.of_owner(owner)
         total = self._counts.total
         for rest in self.promised.values():
@@ -111,7 +111,7 @@ class Admission:
         )
 
     def _too_many_classes(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """An error message if the demand exceeds its owner's share of scheduling classes or of limit names."""
+        """Return an error message if the demand exceeds its owner's quota of scheduling classes or limit names."""
         counts = self._counts
         owner = demand.owner
         new = demand.scheduling_classes.difference(counts.scheduling_classes)
@@ -142,7 +142,7 @@ class Admission:
         return f"the unfinished tasks of {owner} may use {most:,} limits at the moment; use fewer, or try again later"
 
     def _too_many_arrays(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """An error message if the demand exceeds its owner's share of arrays or of memory for their items."""
+        """Return an error message if the demand exceeds its owner's quota of arrays or of memory for their items."""
         if not demand.arrays:
             return None
         counts = self._counts
@@ -162,7 +162,7 @@ class Admission:
         return None
 
     def _too_many_job_entries(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
-        """An error message if the demand exceeds its owner's daily share of entries in Slurm job arrays; else None.
+        """Return an error message if the demand exceeds its owner's daily quota of Slurm job array tasks.
 
         Also resets the counts when a day is over.
         """
@@ -183,7 +183,7 @@ class Admission:
 
 
 def _demand_with_rest(event: Submitted) -> Demand:
-    """The demand of these tasks, plus that of the parts of their list that are still to come."""
+    """Return the demand of these tasks plus that of the remaining parts of their list."""
     specs = [task.spec for task in event.tasks]
     if event.rest is None:
         return demand_of(specs[0].owner, specs)

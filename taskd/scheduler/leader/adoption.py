@@ -1,6 +1,6 @@
-"""Adoption: of the live attempts of a command, the one with the most work survives (decision 0132).
+"""Adoption: of a command's live attempts, the one with the most work survives (decision 0132).
 
-An *orphan* is an attempt that is presumed lost, although a connected worker still has it. The leader either adopts it,
+An orphan is an attempt that is presumed lost, although a connected worker still has it. The leader either adopts it,
 which reopens it under the same key, or stops it. Compare `disconnect.reconcile = "longest_running"` in Nomad.
 """
 
@@ -29,7 +29,7 @@ class Adoption:
         self.postponed: dict[bytes, Task] = {}
 
     def orphans(self, task: Task) -> list[Attempt]:
-        """The task's attempts that are presumed lost, and could continue on a connected worker."""
+        """Return the task's attempts that are presumed lost but could continue on a connected worker."""
         found = []
         for attempt in task.record.attempts:
             worker = self._registry.get(attempt.worker)
@@ -63,7 +63,9 @@ class Adoption:
             self._stop(task, orphan)
 
     def decide_postponed(self, now: float) -> None:
-        """Call this before placement, so that a task that has just lost its open attempt is not dispatched again."""
+        """Retry postponed decisions. Call before placement, so a task that just lost its attempt is not
+        redispatched.
+        """
         for task in list(self.postponed.values()):
             self.decide(task, now)
 
@@ -77,18 +79,20 @@ class Adoption:
         return has_exited or not worker.is_connected
 
     def _refusal(self, task: Task, orphan: Attempt, now: float) -> str:
-        """Why this orphan must not be adopted; empty if it should be."""
+        """Return why this orphan must not be adopted, or an empty string if it should be."""
         rival_s = self._rival_work_s(task, orphan, now)
         if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
             return "another attempt has done more work"
-        # A limit may protect a licence or a database. An open attempt passes its place on to the orphan.
+        # A limit may protect a license or a database. An open attempt passes its place under the limit to the orphan.
         scheduling_class = self._lifecycle.queue.class_of(task.spec)
         if task.key is None and self._registry.policy.has_lost_its_place(scheduling_class, orphan.dispatched_utc):
             return "other tasks filled its limit or queue meanwhile"
         return ""
 
     def _rival_work_s(self, task: Task, orphan: Attempt, now: float) -> float | None:
-        """The work that adopting this orphan would discard; None if there is no open attempt and no later snapshot."""
+        """Return the work that adopting this orphan would discard; None if there is no open attempt or later
+        snapshot.
+        """
         current = task.record.open_attempt
         if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
             return work_s
@@ -98,7 +102,7 @@ class Adoption:
         return None if current is None else -inf
 
     def _work_s(self, task: Task, attempt: Attempt, now: float) -> float:
-        """The running time of an attempt, plus the work in its starting snapshot; -inf if it is not running."""
+        """Return an attempt's run time plus the work in its starting snapshot, or -inf if it is not running."""
         started_at = self._worker_of(attempt).commands.get(attempt.key(task.id))
         if started_at is None:
             return -inf

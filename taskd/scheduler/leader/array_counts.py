@@ -1,8 +1,8 @@
-"""Counts the entries of each array by state. The ids of the entries of one array have a common prefix.
+"""Counts each array's tasks by state. The IDs of one array's tasks share a prefix.
 
-After an interrupted merge, entries can exist without their array. They run like any other tasks.
+After an interrupted merge, array tasks can exist without their array. They run like any other tasks.
 
-An array is *open* from its start until all its entries have ended. Its entries get their rows gradually.
+An array is open from its start until all its tasks have finished. Its tasks are materialized (given rows) gradually.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from taskd.core.tasks.task import Task
 
 
 class ArrayCount(Struct, eq=False):
-    """The entries of one array."""
+    """The counters and materialization progress of one array."""
 
-    prefix: bytes  # the common prefix of the ids of the entries
-    counts: list[int]  # the number of entries that have a row, by state
-    unfinished: set[int] = set()  # the numbers of unfinished entries
+    prefix: bytes  # the ID prefix shared by the array's tasks
+    counts: list[int]  # materialized tasks, by state
+    unfinished: set[int] = set()  # the indexes of unfinished tasks
     array: Task | None = None  # the array's own task, while the array is open
-    entries: Entries | None = None  # makes the specs of new entries
-    limited_sweep: bytes = b""  # the id of the sweep, if its arrays share a `max_concurrent`
-    # The numbers that still need a row; None until they are known.
+    entries: Entries | None = None  # builds the specs of new array tasks
+    limited_sweep: bytes = b""  # the ID of the sweep, if its arrays share a `max_concurrent`
+    # The indexes that still need a row; None until they are known.
     numbers: Iterator[int] | None = None
-    _next_number: int | None = None  # the next value of `numbers`
-    position: int = -1  # the last number that was taken
-    written_ahead: set[int] = set()  # numbers after the position that already have a row
-    to_cancel: list[int] | None = None  # the numbers of the entries to cancel; None unless the array is being cancelled
-    is_reading: bool = False  # whether a read or a cancellation of its entries is in progress
+    _next_number: int | None = None  # the next value of `pending_indexes`
+    position: int = -1  # the last index that was taken
+    written_ahead: set[int] = set()  # indexes after `position` that already have a row
+    to_cancel: list[int] | None = None  # the indexes of the tasks to cancel; None unless the array is being cancelled
+    is_reading: bool = False  # whether a read or cancellation of its tasks is in progress
 
     def set_unwritten(self, numbers: Iterator[int], position: int) -> None:
-        """Set the numbers that need a row. Numbers after `position` that have got a row meanwhile are skipped."""
+        """Set the indexes that need a row. Those after `position` that got one in the meantime are skipped."""
         self.numbers = numbers
         self.position = position
         self.written_ahead = {number for number in self.written_ahead if number > position}
         self._next_number = next(numbers, None)
 
     def peek_unwritten(self) -> int | None:
-        """The next entry number that needs a row; None if no number is left."""
+        """Return the next index that needs a row, or None if none is left."""
         assert self.numbers is not None
         while self._next_number in self.written_ahead:
             self.written_ahead.remove(self._next_number)
@@ -49,14 +49,14 @@ class ArrayCount(Struct, eq=False):
         return self._next_number
 
     def mark_written(self, number: int) -> None:
-        """Record that the entry `number`, which `peek_unwritten` returned, gets its row now."""
+        """Record that `index`, which `peek_unmaterialized` returned, is getting its row now."""
         assert self.numbers is not None
         self.position = number
         self._next_number = next(self.numbers, None)
 
 
 class ArrayCounts:
-    """The counts of all arrays. `dirty` holds the counts that have changed since arrays.py last looked."""
+    """The counters of all arrays. `dirty` holds those that changed since arrays.py last processed them."""
 
     def __init__(self) -> None:
         self._by_prefix: dict[bytes, ArrayCount] = {}
@@ -65,20 +65,20 @@ class ArrayCounts:
         self.unfinished_prefixes: set[bytes] = set()  # prefixes of unfinished arrays, whether or not they are open yet
 
     def get(self, task_id: bytes) -> ArrayCount | None:
-        """The counts for an array, given its id or the id of an entry."""
+        """Return an array's counters, given its ID or the ID of one of its tasks."""
         return self._by_prefix.get(array_prefix_of(task_id))
 
     def with_array(self) -> list[tuple[ArrayCount, Task]]:
-        """The counts of each open array, with the array."""
+        """Return (counters, array) for each open array."""
         return [(tally, tally.array) for tally in self._by_prefix.values() if tally.array is not None]
 
     def sharing_limit(self, tally: ArrayCount) -> list[ArrayCount]:
-        """`tally`, and the counts of the other open arrays that share its sweep's `max_concurrent`; newest first."""
+        """Return the counters of this and all other open arrays under the same `max_concurrent`, newest first."""
         sharing = {tally, *self._by_limited_sweep.get(tally.limited_sweep, ())}
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
     def mark_dirty(self, prefix: bytes) -> ArrayCount:
-        """Mark the counts for this array prefix as changed, and return them. They are created if needed."""
+        """Mark the counters for this array prefix as changed and return them, creating them if necessary."""
         tally = self._by_prefix.get(prefix)
         if tally is None:
             state_count = max(TaskState) + 1
@@ -88,7 +88,7 @@ class ArrayCounts:
         return tally
 
     def open(self, array: Task) -> None:
-        """Attach an array that has become open to its counts, so that its entries can be written."""
+        """Attach a newly opened array to its counters, so that its tasks can be materialized."""
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = array
         tally.entries = Entries(array.id, array.spec)
@@ -97,7 +97,7 @@ class ArrayCounts:
             self._by_limited_sweep.setdefault(tally.limited_sweep, {})[tally] = None
 
     def close(self, array: Task) -> None:
-        """Detach an array that is no longer open from its counts, and from the `max_concurrent` limit of its sweep."""
+        """Detach an array that is no longer open from its counters and from its sweep's `max_concurrent` limit."""
         tally = self.mark_dirty(array_prefix_of(array.id))
         tally.array = None
         tally.entries = None
@@ -108,11 +108,11 @@ class ArrayCounts:
             self._by_limited_sweep.pop(tally.limited_sweep, None)
 
     def forget(self, tally: ArrayCount) -> None:
-        """Drop counts that have no open array and no unfinished entry."""
+        """Drop counters that have no open array and no unfinished task."""
         del self._by_prefix[tally.prefix]
 
     def add_entry(self, task_id: bytes, state: TaskState) -> None:
-        """Count an entry in this state, because the entry has got a row or has changed its state."""
+        """Count an array task in this state, because it was materialized or changed state."""
         tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         number = number_of(task_id)
         tally.counts[state] += 1
@@ -122,15 +122,15 @@ class ArrayCounts:
             tally.written_ahead.add(number)
 
     def remove_entry(self, task_id: bytes, state: TaskState) -> None:
-        """Stop counting an entry in this state, because the entry changes its state or was purged."""
+        """Stop counting an array task in this state, because it is changing state or was purged."""
         tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         tally.counts[state] -= 1
         tally.unfinished.discard(number_of(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
-        """Count an entry's change of state.
+        """Count an array task's state change.
 
-        Its end or deferral marks the array as dirty, because that makes room for another entry.
+        Finishing or being deferred marks the array as dirty, because it frees capacity for another task.
         """
         tally = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
         tally.counts[before] -= 1

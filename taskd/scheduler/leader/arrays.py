@@ -1,9 +1,9 @@
-"""Writes the entries of open arrays, some thousands ahead of the workers, and ends arrays when all entries have ended.
+"""Materializes the tasks of open arrays, a few thousand ahead of the workers, and finishes completed arrays.
 
-No counter is stored; a new leader computes them from the rows. At the end of an array its rows are counted again.
-Entries that never got a row, because a leader or a merge was interrupted, are written then.
+No counters are stored; a new leader computes them from the rows. When an array is about to finish, its rows are counted
+again, and any tasks that never got a row (because a leader or a merge was interrupted) are materialized then.
 
-A *tally* holds the counts of one array (array_counts.py). A *dirty* tally is looked at when the turn ends.
+Each array's counters are in array_counts.py. Dirty counters are processed at the end of each tick.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from taskd.scheduler.leader.array_counts import ArrayCount
 from taskd.scheduler.leader.failing_workers import FailingWorkers
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
 
-# The most unfinished entries of one array. This many tasks of one class stay in memory (settings.window).
+# The maximum unfinished tasks per array. This many tasks of one class stay in memory (settings.window).
 WINDOW = 8000
-BATCH = 1000  # Entries that are written, or cancelled, in one turn.
+BATCH = 1000  # Array tasks materialized or cancelled per tick.
 
 
 class Progress(Struct, frozen=True):
-    """The progress of an array. `to_come` counts the entries that have no row yet."""
+    """An array's progress. `to_come` counts the unmaterialized tasks."""
 
     total: int
     to_come: int
@@ -52,8 +52,11 @@ class Progress(Struct, frozen=True):
 
 
 class Arrays:
-    """The open arrays of one term. `cancel` cancels tasks by their ids. `room` returns how many entries of an owner may
-    be written now, or None while arrays must not change."""
+    """Manages the open arrays of one term.
+
+    `cancel` cancels tasks by ID. `task_capacity` returns how many array tasks an owner may materialize now, or None
+    while arrays must not change.
+    """
 
     def __init__(
         self,
@@ -71,14 +74,14 @@ class Arrays:
         self._cancel = cancel
 
     def progress(self, array: bytes) -> Progress | None:
-        """How far an open array is."""
+        """Return an open array's progress, or None if it is not open."""
         tally = self._array_counts.get(array)
         if tally is None or tally.array is None:
             return None
         return progress_of(tally.array.spec, tally.counts)
 
     def progress_text(self, array: bytes) -> str:
-        """How far an open array is, in words."""
+        """Describe an open array's progress for users."""
         progress = self.progress(array)
         if progress is None:
             return "its tasks are being counted"
@@ -88,9 +91,9 @@ class Arrays:
         return text
 
     def first_waiting(self, array: bytes) -> bytes | None:
-        """The id of the lowest entry that has a row and does not run. None if there is none.
+        """Return the ID of the lowest-indexed materialized task that is not running, or None.
 
-        If the array has no unfinished row, as in its first moments, this is the entry that is about to get one.
+        If the array has no unfinished row, as when it has just opened, return the task that is about to get one.
         """
         tally = self._array_counts.get(array)
         if tally is None or tally.array is None:
@@ -112,7 +115,7 @@ class Arrays:
     # -- At the start of a term ----------------------------------------------------------------------------------------
 
     def load(self, then: Callable[[float], None], now: float) -> None:
-        """Read how far each array has come, then call `then`."""
+        """Restore each open array's progress from disk, then call `callback`."""
         arrays = self._array_counts.with_array()
         left = len(arrays)
         if not left:
@@ -131,7 +134,7 @@ class Arrays:
     def _read_entry_counts(
         self, tally: ArrayCount, array: Task, then: Callable[[ArrayCount, Task, EntriesRead, float], None]
     ) -> None:
-        """Count the entries that have a row, then call `then` if the array is still open."""
+        """Count an array's materialized tasks, then call `callback` if the array is still open."""
 
         def found(event: EntriesRead, now: float) -> None:
             tally.is_reading = False
@@ -143,7 +146,9 @@ class Arrays:
         self._context.after_commit(lambda now: self._context.read(lambda call: ReadEntries(call, array.id), found))
 
     def _restore_progress(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """Restore an array's progress from its rows: how many entries have ended, and with which number to continue."""
+        """Restore an array's progress from its rows: how many tasks have finished, and the next index to
+        materialize.
+        """
         assert array.spec.array is not None
         for state, count in event.counts.items():
             if state >= SUCCEEDED:
@@ -151,19 +156,19 @@ class Arrays:
         last = -1 if event.last is None else event.last
         tally.set_unwritten(numbers_from(array.spec.array, last + 1), last)
 
-    # -- Each turn -----------------------------------------------------------------------------------------------------
+    # -- Each tick -----------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: write the next entries, and finish complete arrays."""
+        """At the end of a tick, materialize the next array tasks and finish completed arrays."""
         dirty = self._array_counts.dirty
         writes_left = BATCH
-        # The end of an entry makes room in each array of its sweep.
+        # A finished task frees capacity in every array of its sweep.
         due = {other: None for tally in dirty for other in self._array_counts.sharing_limit(tally)}
         dirty.update(due)
         for tally in due:
             array = tally.array
             if tally.is_reading:
-                del dirty[tally]  # The end of the read marks the array as dirty again.
+                del dirty[tally]  # The array is marked dirty again when the read completes.
             elif array is None:
                 del dirty[tally]
                 if not tally.unfinished:
@@ -175,16 +180,16 @@ class Arrays:
                 writes_left -= self._write_next(tally, array, min(writes_left, room), now)
 
     def _write_next(self, tally: ArrayCount, array: Task, count_max: int, now: float) -> int:
-        """Write as many further entries as the array's limit allows, but at most `count_max`. Returns how many.
+        """Materialize as many tasks as the array's limit allows, up to `count_max`. Returns how many.
 
-        When all entries have been written and have ended, this starts the final count of their rows.
+        Once all tasks are materialized and finished, this starts the final count of their rows.
         """
         array_spec = array.spec.array
         assert array_spec is not None
         if tally.numbers is None:  # The array came from another scheduler.
             self._read_entry_counts(tally, array, self._restore_progress)
             return 0
-        # Deferred entries do not count, or a dead machine would stall the sweep.
+        # Deferred tasks do not count, or a dead machine would stall the sweep.
         sharing = self._array_counts.sharing_limit(tally)
         unfinished = sum(len(other.unfinished) - other.counts[DEFERRED] for other in sharing)
         room = (array_spec.max_concurrent or WINDOW) - unfinished
@@ -199,15 +204,15 @@ class Arrays:
             self._write(tally, array, number, now)
             written += 1
         if array.record.cancel_wanted:
-            return written  # An item could not be read. The array stays dirty, so that `end_turn` ends it early.
+            return written  # An item could not be read. The array stays dirty, so that `end_turn` aborts it.
         if tally.peek_unwritten() is None and not tally.unfinished:
             self._read_entry_counts(tally, array, self._on_final_count)
         elif tally.peek_unwritten() is None or written >= room:
-            del self._array_counts.dirty[tally]  # The array is marked as dirty again when its next entry ends.
+            del self._array_counts.dirty[tally]  # It is marked dirty again when its next task finishes.
         return written
 
     def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
-        """Create the task for the entry `number`. If its item cannot be read, cancel the whole array."""
+        """Create the array task with this index. If its item cannot be read, cancel the whole array."""
         assert tally.entries is not None
         now_utc = self._context.utc(now)
         try:
@@ -220,12 +225,13 @@ class Arrays:
             return
         self._lifecycle.accept(NewTask(entry_id(array.id, number), spec, encode(spec)), now_utc)
 
-    # -- Entries without a row -----------------------------------------------------------------------------------------
+    # -- Unmaterialized tasks ------------------------------------------------------------------------------------------
 
     def write_absent(self, ids: Iterable[bytes], now: float) -> None:
-        """Write a row for each of these ids that is an entry of an open array. The ids have no rows yet. A worker may
-        report the result of such an entry because another leader was further ahead, or a client may cancel the
-        entry."""
+        """Materialize those of `ids` that belong to an open array. None of them may have a row yet.
+
+        A worker may report such a task's result because another leader was further ahead, or a client may cancel it.
+        """
         for task_id in ids:
             tally = self._array_counts.get(task_id) if is_entry(task_id) else None
             array = tally.array if tally is not None else None
@@ -235,10 +241,10 @@ class Arrays:
             if has_number(array.spec.array, number):
                 self._write(tally, array, number, now)
 
-    # -- The end -------------------------------------------------------------------------------------------------------
+    # -- Finishing -----------------------------------------------------------------------------------------------------
 
     def _on_final_count(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """Finish the array if the final count shows a row for each entry. Otherwise find the gaps."""
+        """Finish the array if the final count shows a row for every task. Otherwise find the gaps."""
         if tally.unfinished or array.record.cancel_wanted:
             return
         assert array.spec.array is not None
@@ -249,18 +255,18 @@ class Arrays:
             self._find_missing(tally, array)
 
     def _find_missing(self, tally: ArrayCount, array: Task) -> None:
-        """Scan the stored ids of an array's entries, and arrange for the entries without a row to be written."""
+        """Scan the stored IDs of an array's tasks, and queue those without a row to be materialized."""
         assert array.spec.array is not None
         expected = numbers_from(array.spec.array, 0)
         missing: list[int] = []
         tally.is_reading = True
         tally.written_ahead.clear()
-        tally.set_unwritten(iter(()), -1)  # Entries that get a row during the read are noted in `written_ahead`.
+        tally.set_unwritten(iter(()), -1)  # Tasks materialized during the read are tracked in `materialized_ahead`.
 
         def on_ids(event: IdsRead, now: float) -> None:
-            """Compare one page of stored ids with the expected numbers.
+            """Compare one page of stored IDs with the expected indexes.
 
-            Both ascend, so each skipped number is missing.
+            Both ascend, so every skipped index is missing.
             """
             for task_id in event.ids:
                 if not task_id.startswith(tally.prefix):
@@ -271,7 +277,7 @@ class Arrays:
                     read_ids(event.after)
                     return
             tally.is_reading = False
-            tally.set_unwritten(chain(missing, expected), -1)  # The numbers after the last stored id are missing too.
+            tally.set_unwritten(chain(missing, expected), -1)  # Indexes after the last stored ID are missing too.
             self._array_counts.dirty[tally] = None
 
         def read_ids(after: bytes) -> None:
@@ -280,7 +286,7 @@ class Arrays:
         read_ids(tally.prefix)
 
     def _end_early(self, tally: ArrayCount, array: Task, now: float) -> None:
-        """Cancel the unfinished entries in batches, because the array was cancelled or too many entries have failed."""
+        """Cancel an array's unfinished tasks in batches, because it was cancelled or too many tasks failed."""
         self._lifecycle.cancel(array, self._context.utc(now))
         if tally.to_cancel is None:
             tally.to_cancel = list(tally.unfinished)
@@ -298,13 +304,13 @@ class Arrays:
             self._finish(tally, array, now)
 
     def _has_too_many_failures(self, tally: ArrayCount, array: Task) -> bool:
-        """Whether more entries have failed than the array's `max_failures` allows."""
+        """Whether more tasks have failed than the array's `max_failures` allows."""
         assert array.spec.array is not None
         most = array.spec.array.max_failures
         return most is not None and _failed_count(tally.counts) > most
 
     def _finish(self, tally: ArrayCount, array: Task, now: float) -> None:
-        """End an array, with the state that follows from its entries, and with their counts as the reason."""
+        """Finish an array, deriving its state from its tasks and using their counts as the reason."""
         progress = progress_of(array.spec, tally.counts)
         if progress.succeeded == progress.total:
             state = SUCCEEDED
@@ -330,7 +336,7 @@ def _failed_count(counts: Sequence[int]) -> int:
 
 
 def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:
-    """How far an array is, from the number of its rows in each state."""
+    """Compute an array's progress from its row counts by state."""
     assert spec.array is not None
     total = count_of(spec.array)
     written = sum(counts)

@@ -1,8 +1,8 @@
-"""Keeps tasks back that must not run twice, as long as another scheduler may know that they have run.
+"""Holds back tasks that must not run twice, while another scheduler may know that they already ran.
 
-A new leader may lack the last decisions of an earlier one, because it was down or not in sync. Tasks that have run
-meanwhile are still in its queue. Most tasks may run again. Those with `on_lost = "fail"` wait until all schedulers are
-back, but not longer than `restart_grace_s` in a term, whatever workers say.
+A new leader may be missing an earlier leader's last decisions, because it was down or out of sync. Tasks that ran in
+the meantime are then still in its queue. Most tasks may run again. Those with `on_lost = "fail"` wait until all
+schedulers are back, but no longer than `restart_grace_s` per term, regardless of what workers report.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from taskd.scheduler.replication.standby_tracker import StandbyTracker
 
 
 class AtMostOnceGuard:
-    """Decides how long a new leader keeps back the tasks that must not run twice."""
+    """Decides how long a new leader holds back the tasks that must not run twice."""
 
     def __init__(self, context: LeaderContext, queue: ReadyQueue, standbys: StandbyTracker) -> None:
         self._context = context
@@ -25,7 +25,7 @@ class AtMostOnceGuard:
         self._kept_until = 0.0
 
     def begin(self, until: float, *, is_behind: bool) -> None:
-        """Start the term. `is_behind`: this scheduler may lack commits of the last leader that it knows of."""
+        """Start the term. `is_behind` means that this scheduler may be missing commits from the last known leader."""
         self._kept_until = until
         if is_behind:
             self._keep_back()
@@ -44,11 +44,11 @@ class AtMostOnceGuard:
 
     @property
     def next_deadline(self) -> float | None:
-        """When the tasks are released, monotonic. None if no task is kept back."""
+        """The monotonic time at which the tasks are released, or None if none are held back."""
         return self._kept_until if self._queue.kept_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
-        """Release the tasks if the time is over, or if all schedulers have been merged."""
+        """Release the tasks if the hold has expired, or if all schedulers have been merged."""
         if self._queue.kept_until_utc is not None and (now >= self._kept_until or self._standbys.has_all_commits(now)):
             self._queue.kept_until_utc = None
             self._queue.mark_all_fresh()

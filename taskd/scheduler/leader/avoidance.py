@@ -1,7 +1,7 @@
-"""For a while, a task avoids the workers where it has failed or could not start.
+"""Makes a task temporarily avoid the workers where it failed or could not start.
 
-Otherwise a broken worker would get every retry, because it fails quickly and so always has a free slot.
-This follows from the record of the task alone, so it also holds after a change of leaders.
+Otherwise a broken worker would get every retry, because it fails quickly and so always has a free slot. Avoidance is
+derived from the task's record alone, so it survives a leader change.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ AVOID_S = 60.0
 
 
 def avoided_by(task: Task, now_utc: float) -> frozenset[int]:
-    """The node ids of the workers that a task avoids at UTC `now_utc`."""
+    """Return the node IDs of the workers that a task currently avoids."""
     if not task.record.attempts:
         return frozenset()
     if abs(now_utc - avoids_since_utc(task)) >= avoids_for_s(task):  # The clock may have been set back.
@@ -25,10 +25,10 @@ def avoided_by(task: Task, now_utc: float) -> frozenset[int]:
 
 
 def avoids_for_s(task: Task) -> float:
-    """For how long a retry avoids workers: usually AVOID_S.
+    """Return how long a retry avoids workers: usually AVOID_S.
 
-    An HTTP 503 is often brief. So if nothing else went wrong, the time is only as long as the task has been getting
-    503.
+    An HTTP 503 is often brief. So if all failures were 503s, the duration is only as long as the task has been getting
+    them.
     """
     wrong = [attempt for attempt in task.record.attempts if _went_wrong(attempt)]
     if wrong and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in wrong):
@@ -37,8 +37,10 @@ def avoids_for_s(task: Task) -> float:
 
 
 def avoids_since_utc(task: Task) -> float:
-    """When a retry starts to avoid workers, UTC: when the retry became ready, or was first handed out. So a retry that
-    is recalled does not start a new wait."""
+    """Return when a retry starts avoiding workers: when it became ready, or was first dispatched.
+
+    Recalling a retry therefore does not restart the period.
+    """
     since_utc = task.changed_s
     for attempt in reversed(task.record.attempts):
         if _went_wrong(attempt):

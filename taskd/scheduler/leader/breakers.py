@@ -54,7 +54,7 @@ class Breaker:
         self.probes: set[bytes] = set()  # task IDs
         self.has_failed_probe = False
         self.successes_elsewhere = 0
-        self.successes_for_probe = 0  # the value of `successes_elsewhere` at which the next probe is worth its risk
+        self.successes_for_probe = 0  # the value of `successes_elsewhere` at which the next probe is worth the risk
 
     @property
     def is_suspect(self) -> bool:
@@ -160,7 +160,7 @@ class Breakers:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_success(self, task: Task, now: float) -> None:
-        """Record that the task's last attempt has succeeded, which closes the breaker of its worker."""
+        """Record that the task's last attempt succeeded, which closes the breaker of its worker."""
         key = group_of(task.id, task.spec)
         if task.spec.entry is None and key not in self._groups:
             return
@@ -182,7 +182,7 @@ class Breakers:
             suspect.successes_elsewhere += 1
             is_first_probe = not suspect.probes and not suspect.has_failed_probe
             if is_first_probe and suspect.success_s is not None:
-                suspect.is_half_open = True  # If a run of bad inputs has ejected the worker, that run is over.
+                suspect.is_half_open = True  # If a run of bad inputs ejected the worker, that run is over.
 
     def _forgive_shared_streak(self, group: BreakerGroup, task: Task, now: float) -> None:
         shared = self.baseline(group, task)
@@ -192,7 +192,7 @@ class Breakers:
                 breaker.restart_backoff(now)
 
     def on_failure(self, task: Task, now: float) -> bool:
-        """Record that the task's last attempt has failed. Returns whether its worker has just become suspect."""
+        """Record that the task's last attempt failed. Returns whether its worker just became suspect."""
         key = group_of(task.id, task.spec)
         if key == task.id:
             return False  # Retry avoidance covers a single command.
@@ -231,7 +231,7 @@ class Breakers:
                 breaker.failures = max(FAILURE_THRESHOLD, breaker.failures - int(excess))
 
     def on_no_result(self, task: Task) -> None:
-        """Record that the task's last attempt has neither succeeded nor failed. If it was a probe, another is due."""
+        """Record that the task's last attempt neither succeeded nor failed. If it was a probe, another is due."""
         group = self.tripped.get(group_of(task.id, task.spec))
         breaker = group.suspects.get(task.record.attempts[-1].worker) if group is not None else None
         if breaker is not None and task.id in breaker.probes:

@@ -86,9 +86,9 @@ class CallHistory:
                     series.failed_tasks.append((number, task.id))
 
     def _current_series(self, type: str, worker: KnownWorker, number: int) -> list[_Series]:
-        """The series of a type and of its instance, as far as they are tracked, each advanced to the step `number`."""
+        """Return the tracked series for a type and for its instance, each advanced to step `number`."""
         service = worker.services.get(type)
-        if service is None and type not in worker.types:  # Its instance is draining, or has just finished that.
+        if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
             service = self._registry.declaration_of(type)
         found = []
         for key in (type, (worker.node_id, "" if service is None else service.name)):
@@ -110,11 +110,11 @@ class CallHistory:
         return series
 
     def window_s(self, now: float) -> float:
-        """How long the statistics reach back."""
+        """Return how far back the statistics reach, in seconds."""
         return now - self.started_at - self._window(now).start * STEP_S
 
     def types(self, now: float) -> list[str]:
-        """The types with calls in the window."""
+        """Return the types that have calls in the window."""
         first = self._window(now).start
         return [key for key, it in self._series.items() if isinstance(key, str) and it.steps[-1].number >= first]
 
@@ -148,7 +148,7 @@ class CallHistory:
 
 
 def _quantile_s(latencies: Mapping[int, int], fraction: float) -> float | None:
-    """The nearest-rank quantile of a histogram."""
+    """Return the nearest-rank quantile of a histogram."""
     rank = ceil(fraction * sum(latencies.values()))
     for latency_bin in sorted(latencies):
         rank -= latencies[latency_bin]

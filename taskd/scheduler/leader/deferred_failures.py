@@ -17,7 +17,9 @@ from taskd.scheduler.replication.standby_tracker import StandbyTracker
 
 
 class DeferredFailures:
-    """Decides when deferred tasks fail. `registering` has the node ids of workers whose registration awaits a read."""
+    """Decides when deferred tasks fail. `registering` holds the node IDs of workers whose registration awaits a
+    read.
+    """
 
     def __init__(
         self,
@@ -35,7 +37,7 @@ class DeferredFailures:
         self._registering = registering
 
     def awaited_workers(self, task: Task) -> list[KnownWorker]:
-        """The workers that may still run the command of this task, or have yet to deliver its result."""
+        """Return the workers that may still be running this task's command, or have yet to deliver its result."""
         workers = []
         for attempt in task.record.attempts:
             worker = self._registry.get(attempt.worker)
@@ -47,12 +49,12 @@ class DeferredFailures:
         return workers
 
     def review_all(self, now: float) -> None:
-        """Review the tasks that were deferred in earlier turns. Called once a second."""
-        new = self._task_cache.newly_deferred  # These may be adopted at the end of this turn.
+        """Review the tasks that were deferred in earlier ticks. Called once a second."""
+        new = self._task_cache.newly_deferred  # These may be adopted at the end of this tick.
         self._review([task for task in self._task_cache.deferred.values() if task.id not in new], now)
 
     def review_new(self, now: float) -> None:
-        """Review the tasks that were deferred in this turn."""
+        """Review the tasks that were deferred in this tick."""
         self._review(self._task_cache.take_newly_deferred(), now)
 
     def _review(self, tasks: Iterable[Task], now: float) -> None:

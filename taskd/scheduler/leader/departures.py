@@ -1,4 +1,4 @@
-"""Finds the workers that have only just stopped taking tasks of a type, and may be back soon."""
+"""Tracks workers that recently stopped accepting a task type and may be back soon."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import NamedTuple
 
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-RETURN_S = 300.0  # A reboot takes less.
+RETURN_S = 300.0  # Longer than a reboot.
 
 
 class _Availability(NamedTuple):
-    types: frozenset[str]  # the types that a worker takes
+    types: frozenset[str]  # the types that a worker accepts
     since: float  # monotonic
 
 
 class Departures:
-    """Notes once a second what each worker takes. A new leader counts from its own start."""
+    """Samples once a second which types each worker accepts. A new leader counts from its own start."""
 
     def __init__(self, registry: WorkerRegistry) -> None:
         self._registry = registry
-        self._availabilities: dict[int, _Availability] = {}  # by node id
+        self._availabilities: dict[int, _Availability] = {}  # by node ID
         self._now = 0.0  # the time of the last tick, monotonic
 
     def tick(self, now: float) -> None:
@@ -28,15 +28,17 @@ class Departures:
         self._availabilities = {worker.node_id: self._availability_of(worker) for worker in self._registry}
 
     def recent(self, type: str) -> Iterator[KnownWorker]:
-        """The workers that take no tasks of this type, and that have left, were drained or have changed their types
-        within RETURN_S."""
+        """Yield the workers that do not accept this type, and whose accepted types changed within RETURN_WINDOW_S.
+
+        Disconnecting and being drained both count as such a change.
+        """
         for worker in self._registry:
             availability = self._availability_of(worker)
             if type not in availability.types and self._now < availability.since + RETURN_S:
                 yield worker
 
     def _availability_of(self, worker: KnownWorker) -> _Availability:
-        """The types that a worker takes now, and since when it has taken exactly these."""
+        """Return the types that a worker accepts now, and since when that set has been unchanged."""
         types = worker.types if worker.may_take else frozenset()
         known = self._availabilities.get(worker.node_id)
         if known is not None and known.types == types:

@@ -1,11 +1,9 @@
-"""Tasks that wait for others (`--after`): when they may go on, and when they never can.
+"""Task dependencies (`--after`): releases dependents whose conditions are met, and cancels those whose never can be.
 
 Two sorted sets hold the conditions, at 65 bytes each, whether or not their tasks are in memory. A new leader builds the
-sets from the rows of unfinished tasks, and reads which upstream tasks have ended.
+sets from the rows of unfinished tasks, and reads which upstream tasks have finished.
 
-The id of an array stands for its sweep, also with the retries that are made while a task waits.
-
-The task that waits is the *dependent*, and a task that it waits for is *upstream*.
+An array's ID stands for its whole sweep, including retries created while a dependent is waiting.
 """
 
 from __future__ import annotations
@@ -32,9 +30,9 @@ from taskd.scheduler.leader.sweep_reads import read_arrays, read_end
 from taskd.scheduler.replication.standby_tracker import StandbyTracker
 from taskd.util.formats.limits import ENTRIES_MAX
 
-NAMED_MAX = 3  # The most tasks that one message lists by name.
-AT_ONCE = 1000  # Dependent tasks that are released or cancelled in one turn.
-PURGED = 0  # In place of the state of an upstream task that has no row any more.
+NAMED_MAX = 3  # Per message.
+AT_ONCE = 1000  # Dependent tasks released or cancelled per tick.
+PURGED = 0  # The pseudo-state of an upstream task that no longer has a row.
 _ENDINGS: dict[int, str] = {
     PURGED: "does not exist any more",
     SUCCEEDED: "succeeded, and this task waited for a failure",
@@ -46,12 +44,12 @@ _ENDINGS: dict[int, str] = {
 
 
 class _EndedUpstream(Struct, frozen=True):
-    """An upstream task that has ended, and whose dependents are still to be notified."""
+    """A finished upstream task whose dependents have yet to be notified."""
 
     id: bytes
     state: int  # a final state, or PURGED
     spec: TaskSpec | None  # if it is known
-    cursor: bytes = b""  # the last condition that was processed, if the dependents take several turns
+    cursor: bytes = b""  # the last condition processed, if the dependents take several ticks
 
 
 class Dependencies:
@@ -64,25 +62,25 @@ class Dependencies:
         self._lifecycle = lifecycle
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
-        # Each element is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
+        # Each element is (upstream ID, allowed outcomes, dependent ID), and stays until the dependent finishes.
         self._conditions = PackedSet(2 * ID_BYTES + 1)
-        # Each element is (dependent id, upstream id), and stays until the upstream task has ended.
+        # Each element is (dependent ID, upstream ID), and stays until the upstream task finishes.
         self._unmet = PackedSet(2 * ID_BYTES)
         self._ended_upstreams: deque[_EndedUpstream] = deque()
-        # Upstream tasks whose state must be read, because they may have ended already.
+        # Upstream tasks whose state must be read, because they may have finished already.
         self._upstreams_to_read: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
         self._missing_upstreams: dict[bytes, None] = {}
-        # By the id of an unfinished array: the ended upstream arrays of its sweep.
+        # Unfinished array ID -> the finished upstream arrays in its sweep.
         self._awaiting_retry: dict[bytes, dict[bytes, None]] = {}
 
     @property
     def is_behind(self) -> bool:
-        """Whether there is more to do in the next turn."""
+        """Whether there is more to do in the next tick."""
         return bool(self._ended_upstreams)
 
     def wait_text(self, task_id: bytes) -> str:
-        """What a task still waits for, in words."""
+        """Describe what a task is still waiting for."""
         upstreams = [pair[ID_BYTES:] for pair in self._unmet.starting_with(task_id, NAMED_MAX + 1)]
         more = " and others" if len(upstreams) > NAMED_MAX else ""
         unknown = [upstream for upstream in upstreams if upstream in self._missing_upstreams]
@@ -91,7 +89,7 @@ class Dependencies:
         return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
 
     def is_needed(self, task_id: bytes) -> bool:
-        """Whether an unfinished task depends on the task `task_id`. An array and its entries are needed together."""
+        """Whether an unfinished task depends on `task_id`. An array and its tasks are needed together."""
         if not (is_array(task_id) or is_entry(task_id)):
             return bool(self._conditions.starting_with(task_id, 1))
         return any(
@@ -110,7 +108,7 @@ class Dependencies:
         self._lifecycle.has_dependents = True
 
     def on_retried(self, array: bytes, now: float) -> None:
-        """Let the dependents of a retried sweep wait for it again, if they still wait for something else."""
+        """Make the dependents of a retried sweep wait for it again, if they are still waiting for something else."""
 
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
@@ -123,7 +121,7 @@ class Dependencies:
             read_arrays(self._context, [array], reopen, now)
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: process new and ended tasks, and release or cancel their dependents."""
+        """At the end of a tick, process new and finished tasks, and release or cancel their dependents."""
         if self._missing_upstreams and self._standbys.has_all_commits(now):
             self._upstreams_to_read |= self._missing_upstreams
             self._missing_upstreams.clear()
@@ -145,10 +143,7 @@ class Dependencies:
         self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
 
     def _on_task_changed(self, task: Task, now: float) -> None:
-        """Register the conditions of an unfinished task.
-
-        For an ended task, drop them and have its dependents notified.
-        """
+        """Register an unfinished task's conditions. For a finished task, drop them and notify its dependents."""
         after = () if is_entry(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.register(task.id, task.state, after)
@@ -161,13 +156,12 @@ class Dependencies:
         elif self._conditions.starting_with(task.id, 1):
             self._on_upstream_ended(task.id, task.state, task.spec, now)
         self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
-        if task.spec.array is not None:  # Some entries of the array may never have been written.
+        if task.spec.array is not None:  # Some of the array's tasks may never have been materialized.
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
             self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
-        """Process the states that were read for upstream tasks. The lifecycle reports later when the unfinished tasks
-        end."""
+        """Process the states read for upstream tasks. The lifecycle reports the unfinished ones when they finish."""
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
@@ -179,19 +173,19 @@ class Dependencies:
                 is_entry(task_id)
                 and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.unfinished_prefixes
             ):
-                pass  # The entry is not written yet.
+                pass  # The array task is not materialized yet.
             else:
                 self._on_missing(task_id, now)
 
     def _on_upstream_ended(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
-        """Queue an ended task for the notification of its dependents. For an array, first read its whole sweep."""
+        """Queue a finished task so that its dependents are notified. For an array, first read its whole sweep."""
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
             self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
-        """Wait for an unfinished retry in the sweep of an ended upstream array, or read how the sweep has ended."""
+        """Wait for any unfinished retry in a finished upstream array's sweep, or else read the sweep's outcome."""
         sweep = Sweep(upstream, rows) if upstream in rows else None
         if sweep is not None and sweep.unfinished:
             self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
@@ -202,7 +196,7 @@ class Dependencies:
             self._on_missing(upstream, now)
 
     def _on_sweep_ended(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
-        """Queue an ended sweep for the notification of its dependents.
+        """Queue a finished sweep so that its dependents are notified.
 
         `state` is None if some of its rows are missing.
         """
@@ -219,7 +213,7 @@ class Dependencies:
             self._missing_upstreams[upstream] = None
 
     def _notify_dependents(self, ended: _EndedUpstream, count: int, now: float) -> int:
-        """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
+        """Notify the next `count` dependents of a finished upstream task. Returns how many were found."""
         upstream = ended.id
         keys = self._conditions.starting_with(upstream, count, ended.cursor)
         if len(keys) == count:
@@ -235,7 +229,7 @@ class Dependencies:
             for condition, dependent in dependents:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._unmet.discard(dependent + upstream):
-                    continue  # The dependent task has ended meanwhile, or another leader has released it.
+                    continue  # The dependent finished in the meantime, or another leader released it.
                 if not condition.holds(has_succeeded):
                     reason = f"{_name_for(task.spec.owner, upstream, ended.spec)} {_ENDINGS[ended.state]}"
                     self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
@@ -247,25 +241,25 @@ class Dependencies:
 
 
 def _pack(condition: Condition, dependent: bytes) -> bytes:
-    """Encode a condition as an element of `_conditions`: the upstream id, a byte of flags, and the dependent's id."""
+    """Encode a condition as an element of `_conditions`: the upstream ID, a flags byte, and the dependent's ID."""
     allowed_ends = condition.allows_failure | condition.allows_success << 1
     return condition.id + bytes((allowed_ends,)) + dependent
 
 
 def _unpack(key: bytes) -> tuple[Condition, bytes]:
-    """Decode an element of `_conditions` into the condition and the id of its dependent."""
+    """Decode an element of `_conditions` into the condition and the ID of its dependent."""
     allowed_ends = key[ID_BYTES]
     condition = Condition(key[:ID_BYTES], allows_failure=bool(allowed_ends & 1), allows_success=bool(allowed_ends & 2))
     return condition, key[ID_BYTES + 1 :]
 
 
 def short(task_id: bytes) -> str:
-    """The name of a task in messages."""
+    """Return how messages refer to a task."""
     return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else short_id(task_id)
 
 
 def _name_for(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
-    """A task's short id, with its name if this user owns it. The names of other users' tasks may be hidden."""
+    """Return a task's short ID, plus its name if `user` owns it. Other users' task names may be hidden."""
     if spec is not None and spec.owner == user and spec.name:
         return f"{short(task_id)} ({spec.name})"
     return short(task_id)

@@ -16,7 +16,7 @@ from taskd.protocol.messages import AttemptKey, DeviceNames
 
 
 class DeviceLayout:
-    """A snapshot for the given tasks, which must be in the order in which the worker has received them.
+    """The device assignments of the given tasks, which must be in the order that the worker received them.
 
     Attributes:
         loads: The load from all tasks. Callers must not modify it.
@@ -43,7 +43,7 @@ class DeviceLayout:
                 self._add(task, picked)
 
     def loads_of(self, tasks: Iterable[Task]) -> DeviceLoads:
-        """The load if only these tasks remained, each on its current devices."""
+        """Return the load if only these tasks remained, each on its current devices."""
         loads = DeviceLoads(self._offered)
         for task in tasks:
             if task in self.devices:
@@ -51,7 +51,7 @@ class DeviceLayout:
         return loads
 
     def loads_with(self, scheduling_class: SchedulingClass) -> DeviceLoads:
-        """The load with one more task of this class, or the current load if that task does not fit."""
+        """Return the load with one more task of this class, or the current load if that task does not fit."""
         loads = self.loads_of(self.devices)
         amounts = dict(scheduling_class.needs)
         loads.add(amounts, loads.pick(amounts) or {})

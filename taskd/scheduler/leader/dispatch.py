@@ -17,13 +17,13 @@ from taskd.scheduler.leader.prefetch import misplaced, patience_s, prefetched
 from taskd.scheduler.leader.reservation import Reservation
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-RECALL_GAP_S = 0.1  # The shortest time between two searches for overdue tasks.
-# Bytes of specs in one Run message. This is far below a frame, so that a worker gets its first task soon.
+RECALL_GAP_S = 0.1  # The minimum interval between scans for overdue tasks.
+# Spec bytes per Run message. Far below the frame limit, so that a worker gets its first task quickly.
 RUN_BYTES_MAX = 1 << 20
 
 
 class Dispatch:
-    """Turns the choices of placement into Run and Recall messages."""
+    """Turns placement decisions into Run and Recall messages."""
 
     def __init__(
         self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry, rules: PlacementRules
@@ -49,10 +49,10 @@ class Dispatch:
                 self.recall(worker, tasks)
 
     def recall_overdue(self, now_utc: float) -> float | None:
-        """Recall the tasks that have waited at a worker for too long. Their class is not prefetched until it has run
-        again, so they wait at the leader, in the right order.
+        """Recall the tasks that have waited at a worker for too long.
 
-        Returns the seconds until the next task is overdue, or None if no task waits at a worker.
+        Their class is not prefetched until it has run again, so they wait at the leader, in the right order. Returns
+        the seconds until the next task is overdue, or None if no task is waiting at a worker.
         """
         next_s = inf
         for worker in self._registry:
@@ -82,7 +82,7 @@ class Dispatch:
         self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
 
     def _place(self, now_utc: float) -> None:
-        """Begin an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
+        """Create an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
         begin = self._lifecycle.begin_attempt
@@ -112,7 +112,7 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
 
     def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
-        """Ask the worker to give these attempts back, unless they have started."""
+        """Recall these attempts from the worker. It ignores those that have already started."""
         if not tasks or not worker.is_connected:
             return
         for task in tasks:
@@ -122,9 +122,9 @@ class Dispatch:
 
 
 def _spec_of_attempt(task: Task) -> bytes:
-    """The encoded spec for the newest attempt: the stored spec, with what earlier attempts have changed."""
+    """Return the encoded spec for the newest attempt: the stored spec, adjusted for earlier attempts."""
     spec = task.spec
-    # The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
+    # The worker cannot count restarts, because attempt numbers also count attempts that never started.
     if spec.job_number and (restarts := task.record.restarts):
         return encode(replace(spec, env={**spec.env, "SLURM_RESTART_COUNT": str(restarts)}))
     return encode(spec) if spec.runs_alone else task.spec_bytes

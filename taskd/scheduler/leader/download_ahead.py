@@ -1,7 +1,7 @@
-"""Lets a worker download the input of a later entry of a sweep while it computes (decision 0090).
+"""Lets a worker download the input of a later task in a sweep while it computes (decision 0090).
 
-That entry stays in the queue, and is promised nothing. Only when its sweep has its turn on that worker in any case, it
-goes there in place of an entry whose input is on another worker.
+That task stays in the queue, and nothing is reserved for it. Only when the worker would get a task from that sweep
+anyway does it get this one, in place of a task whose input is on another worker.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, is_short
 
-MISSING_MAX = 8  # The search for the next entry ends after so many numbers that are not in memory.
-ROUNDS_MAX = 3  # An entry waits for its worker while the other slots take about so many entries each.
+MISSING_MAX = 8  # The search for the next task stops after this many indexes that are not in memory.
+ROUNDS_MAX = 3  # A task waits for its worker while the other slots take about this many tasks each.
 
 
 class _SweepDownloads(Struct):
-    workers: dict[bytes, int] = {}  # the node id that has the input of each entry, by the entry's id; ascending
-    last_number: int = -1  # The entries up to this one were looked at.
+    workers: dict[bytes, int] = {}  # task ID -> node ID of the worker that has its input; ascending
+    last_number: int = -1  # Tasks up to this index have been considered.
 
 
 class DownloadsAhead:
-    """The downloads of one term. A new leader knows none of them, which wastes at most one for each slot."""
+    """The download-aheads of one term. A new leader does not know them, which wastes at most one per slot."""
 
     def __init__(self, task_cache: TaskCache) -> None:
-        self.sweeps: dict[bytes, _SweepDownloads] = {}  # by the id of the array
+        self.sweeps: dict[bytes, _SweepDownloads] = {}  # by array ID
         self._task_cache = task_cache
 
     def choose(self, started: Task, worker: KnownWorker) -> tuple[str, ...]:
-        """Choose a later entry of the sweep whose input this worker should download while it runs `started`.
+        """Choose a later task in the sweep whose input this worker should download while it runs `started`.
 
-        Returns the archives of that entry, or nothing if no download is useful.
+        Returns that task's archives, or an empty tuple if no download is useful.
         """
         assert started.scheduling_class is not None
         entry = started.spec.entry
@@ -52,7 +52,7 @@ class DownloadsAhead:
         return _own_archives(later)
 
     def _next_entry(self, array: bytes, sweep: _SweepDownloads) -> Task | None:
-        """Advance `sweep.last_number` to the next entry that waits for its first attempt, and return that entry."""
+        """Advance `sweep.last_index` to the next array task awaiting its first attempt, and return that task."""
         missing = 0
         for number in range(sweep.last_number + 1, NUMBER_MAX + 1):
             task = self._task_cache.tasks.get(entry_id(array, number))
@@ -65,10 +65,10 @@ class DownloadsAhead:
         return None
 
     def take_task_for(self, first: Task, worker: KnownWorker) -> Task:
-        """The task that this worker gets when it is the turn of `first`.
+        """Return the task that this worker should get when `first` is at the head of the queue.
 
-        If another worker has downloaded the input of `first`, this worker gets a nearby entry whose input it has
-        downloaded itself. In all other cases it gets `first`.
+        If another worker has downloaded the input of `first`, this worker gets a nearby array task whose input it has
+        downloaded itself. Otherwise it gets `first`.
         """
         sweep = self.sweeps.get(first.spec.entry.array) if first.spec.entry is not None else None
         if sweep is None or first.id not in sweep.workers:
@@ -85,13 +85,13 @@ class DownloadsAhead:
     def _is_waiting(self, task_id: bytes) -> bool:
         """Whether a task is queued for its first attempt.
 
-        Only such entries can swap turns: placement treats them alike.
+        Only such tasks can swap places, because placement treats them alike.
         """
         task = self._task_cache.tasks.get(task_id)
         return task is not None and task.state is QUEUED and not task.record.attempts
 
     def tick(self) -> None:
-        """Forget the arrays that have ended, and the entries that were cancelled."""
+        """Drop finished arrays and cancelled tasks."""
         for array, sweep in list(self.sweeps.items()):
             sweep.workers = {it: node_id for it, node_id in sweep.workers.items() if self._is_waiting(it)}
             if self._task_cache.array_counts.get(array) is None:
@@ -99,5 +99,5 @@ class DownloadsAhead:
 
 
 def _own_archives(task: Task) -> tuple[str, ...]:
-    """The archives with the inputs that are specific to this entry."""
+    """Return the input archives that are specific to this array task."""
     return tuple(name for name, _ in task.spec.files.own) if task.spec.files is not None else ()

@@ -1,6 +1,6 @@
-"""Places the tasks of `taskd exec` on workers that are closed by disk pressure, so that users can free space there.
+"""Places `taskd exec` tasks on workers that are unavailable due to disk pressure, so that users can free space there.
 
-Such a worker offers no slots, so the round of placement for other tasks never considers it.
+Such a worker offers no slots, so regular placement never considers it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EXEC_TASKS_MAX = 4  # per worker, in place of its slots
 def place_exec_tasks(
     queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
 ) -> Iterator[tuple[Task, KnownWorker]]:
-    """Yield tasks of `taskd exec`, each with its worker, on which it is already counted."""
+    """Yield (exec task, worker) pairs. Each task is already assigned to its worker."""
     class_queues = [class_queue for class_queue in (*queue.stuck, *queue.fresh) if class_queue.scheduling_class.is_exec]
     for worker in registry.under_disk_pressure.values():
         if not worker.is_connected or worker.drain_reason is not None:

@@ -1,7 +1,7 @@
-"""Why a task is waiting: one word from a fixed set, a sentence, and what every worker lacks for it.
+"""Explains why a task is waiting: a reason code, a message, and what each worker is missing for it.
 
-In this module, `able` are the workers that could run the task when idle, `position` is the number of ready tasks ahead
-of it, and `no_files` is the text for a worker that cannot reach the leader's file server.
+In this module, `capable` workers could run the task when idle, `position` is the number of ready tasks ahead of it, and
+`no_files_text` is the message for a worker that cannot reach the leader's file server.
 """
 
 from __future__ import annotations
@@ -56,8 +56,11 @@ _KEPT_AWAY = {
 
 
 class WorkerFit(Struct, frozen=True):
-    """Whether a task fits one worker, and why not. `ever`: the worker could run the task when idle and connected; None
-    if the worker is away and its offer is unknown."""
+    """Whether a task fits one worker, and if not, why.
+
+    `ever` is whether the worker could run the task when idle and connected, or None if it is disconnected and its offer
+    is unknown.
+    """
 
     node_id: int
     name: str
@@ -69,8 +72,11 @@ class WorkerFit(Struct, frozen=True):
 
 
 class WaitReason(Struct, frozen=True):
-    """Why a task waits. `until_utc` (UTC): when the reason ends by itself; `position`: how many ready tasks come first,
-    of those that a connected worker could run."""
+    """Why a task is waiting.
+
+    `until_utc` is when the reason clears on its own. `position` is how many ready tasks are ahead, among those that a
+    connected worker could run.
+    """
 
     reason: str
     text: str
@@ -80,11 +86,11 @@ class WaitReason(Struct, frozen=True):
 
 
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
-    """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
+    """Explain why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
     Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, GivingWay, StateElsewhere,
-    MayStillRun. An open array has the reason of its first entry that waits, or else Entries."""
+    MayStillRun. An open array has the reason of its first waiting task, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -123,7 +129,7 @@ def _explain_deferred(leader: Leader, task: Task) -> WaitReason:
 
 
 def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
-    """Put a worker's error into the explanation, if that worker could not start the task and will try it again."""
+    """Add a worker's error to the explanation, if that worker rejected the task and will try it again."""
     attempts = task.record.attempts
     last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
     if last is None or last.outcome is not Outcome.RETURNED:
@@ -140,20 +146,20 @@ def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> Wait
 
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
-    """How far an open array is, and the reason of its first entry that waits."""
+    """Explain an open array: its progress, and the reason of its first waiting task."""
     text = arrays.progress_text(array.id)
     first = arrays.first_waiting(array.id)
     if first is None:
         return WaitReason("Entries", text)
     if (entry := scheduler.task_cache.tasks.get(first)) is not None:
         why = explain(scheduler, entry)
-    else:  # It has no row yet, or waits on disk, behind many other tasks.
+    else:  # It has no row yet, or is only on disk, behind many other tasks.
         why = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
     return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
 
 
 def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
-    """What a task that was given to a worker is doing, or waiting for."""
+    """Explain what a task that was dispatched to a worker is doing or waiting for."""
     attempt = task.record.attempts[-1]
     worker = scheduler.registry.get(attempt.worker)
     where = worker.name if worker is not None else str(attempt.worker)
@@ -182,7 +188,7 @@ def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
 
 
 def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> WaitReason:
-    """Why a connected worker has not started a task that it was given."""
+    """Explain why a connected worker has not started a task that was assigned to it."""
     assert task.scheduling_class is not None
     tasks_ahead = list(takewhile(lambda other: other is not task, worker.not_begun))
     lacking = worker.short_of(task.scheduling_class, worker.begun + tasks_ahead)
@@ -196,7 +202,7 @@ def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> 
 
 
 def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
-    """The deadlock that a task is in, in words; empty if it is in none."""
+    """Describe the deadlock that a task is in; empty if there is none."""
     if scheduler.leader is None or task is None:
         return ""
     deadlock = deadlock_of(scheduler.leader, task)
@@ -219,7 +225,7 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
 
 
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
-    """Why the ready tasks of a scheduling class wait. `position` is slow to count, and is only given for a `task`."""
+    """Explain why a class's ready tasks are waiting. `position` is slow to compute, so it is set only for a `task`."""
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
     no_files = f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
     fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
@@ -243,11 +249,11 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
 def _queue_position(
     scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
 ) -> int | None:
-    """How many ready tasks come before this task."""
+    """Count the ready tasks ahead of this task."""
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
-        """Which tasks of the class `other` come first: all (above 0), none (below 0), or those of a better rank (0)."""
+        """Return which tasks of `other` are ahead: all (positive), none (negative), or better-ranked ones (0)."""
         # Tasks that no worker can run do not delay others. If no worker is connected, all tasks count.
         if connected and not any(worker.could_run(other) for worker in connected):
             return -1
@@ -266,7 +272,7 @@ def _explain_no_worker(
     fits: tuple[WorkerFit, ...],
     no_files: str,
 ) -> WaitReason | None:
-    """Why no worker would take such a task even when idle. None if a worker would."""
+    """Explain why no worker would take such a task even when idle. Returns None if one would."""
     if not connected:
         return WaitReason("NoMatchingNode", _none_connected(fits))
     of_type = [worker for worker in connected if scheduling_class.type in worker.types]
@@ -291,9 +297,10 @@ def _explain_no_worker(
 def _with_holders(
     why: WaitReason, waiting: Task, wanted: SchedulingClass, able: list[KnownWorker], leader: Leader
 ) -> WaitReason:
-    """Extend an explanation by the other users who hold the resource that the waiting task lacks on most workers.
+    """Extend an explanation with the other users who hold the resource that the waiting task is most short of.
 
-    Only users who have held it for a minute are named. The text also says whether their tasks may be preempted.
+    Only users who have held it for at least a minute are listed. The text also says whether their tasks may be
+    preempted.
     """
     able = [worker for worker in able if worker.may_take]
     resource = _scarcest_resource(wanted, able)
@@ -328,7 +335,7 @@ def _with_holders(
 
 
 def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> str:
-    """The resource that such a task lacks on most workers. GPUs win a tie. "slots" if no resource is short."""
+    """Return the resource that is short on the most workers. GPUs win a tie. "slots" if no resource is short."""
     shortages = Counter[str]()
     for worker in workers:
         for name, amount in wanted.needs:
@@ -338,9 +345,9 @@ def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> s
 
 
 def _rough_time(seconds: float) -> str:
-    """A duration of at least a minute, rounded down coarsely.
+    """Format a duration of at least a minute, rounded down coarsely.
 
-    It must seldom change, because clients print each new text.
+    The text must rarely change, because clients print each new version.
     """
     minutes = int(seconds // 60)
     if minutes >= 60:
@@ -351,15 +358,15 @@ def _rough_time(seconds: float) -> str:
 
 
 def _no_able_worker_text(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
-    """The text for tasks that none of these workers could run. It names the worker that lacks least."""
+    """Explain why none of these workers could run such a task, using the worker that comes closest."""
     own_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
 
     def is_forbidden(worker: KnownWorker) -> bool:
-        """Whether a security rule or the firewall keeps the task from this worker, and not a lack of resources."""
+        """Whether a security rule or the firewall excludes this worker, as opposed to insufficient resources."""
         return _why_unable(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
 
     def closeness(worker: KnownWorker) -> list[int]:
-        """A sort key: the greater, the closer this worker comes to being able to run the task."""
+        """Return a sort key that is greater the closer this worker comes to being able to run the task."""
         met = sum(matches(constraint, worker.offer.labels) for constraint in own_constraints)
         amounts = [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
         return [met, is_forbidden(worker), *amounts]
@@ -379,7 +386,7 @@ def _explain_turn(
     position: int | None,
     fits: tuple[WorkerFit, ...],
 ) -> WaitReason:
-    """Why a task waits although at least one worker is allowed to take it."""
+    """Explain why a task is waiting although at least one worker is allowed to take it."""
     if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text, fits=fits)
     if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
@@ -400,7 +407,7 @@ def _explain_turn(
 
 
 def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
-    """A text that names the workers whose GPUs would suit these tasks but are not on offer now, and why; or empty."""
+    """List the workers whose GPUs would suit these tasks but are currently excluded, and why. Empty if none."""
     if not scheduling_class.needs_gpus and not scheduling_class.is_exclusive:
         return ""
     places = [
@@ -416,9 +423,9 @@ def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass
 def _explain_rules(
     rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
-    """Explain a wait that is due to a reservation for this task, or to a rule that keeps it from workers with room.
+    """Explain a wait caused by a reservation for this task, or by a rule that excludes workers with capacity.
 
-    Returns None if neither is the case.
+    Returns None if neither applies.
     """
     rule_by_worker = _kept_away(rules, task, able)
     reserved = rules.reservations.worker_for(task)
@@ -462,7 +469,7 @@ def _explain_rules(
 def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
-    """Correct `fits` for the workers that a rule keeps the task from, and for the worker that is reserved for it."""
+    """Adjust `fits` for the workers that a rule excludes, and for the worker reserved for the task."""
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
@@ -470,7 +477,7 @@ def _fits_under_rules(
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
-    """The text for a task that waits until these workers have uploaded earlier results of its owner."""
+    """Explain that a task is waiting for these workers to upload its owner's earlier results."""
     own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
     if any(task.progress is not None and task.progress.is_store_full for task in own):
         return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
@@ -480,7 +487,7 @@ def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
 
 
 def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
-    """The text for a task that cannot use the free slots of the workers `full`, because they lack memory."""
+    """Explain that a task cannot use the free slots of the workers in `full`, because they are low on memory."""
     estimate = memory.estimate(task)
     size = f"{estimate / (1 << 30):,.1f} GiB"
     if task.needs_whole_machine:
@@ -494,7 +501,7 @@ def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> st
 
 
 def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
-    """The workers that have capacity for a task, each with the rule that keeps the task away."""
+    """Map each worker that has capacity for a task, but is excluded by a placement rule, to that rule."""
     assert task.scheduling_class is not None
     with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.scheduling_class)]
     return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
@@ -505,7 +512,7 @@ def _kept_away_texts(against: dict[KnownWorker, PlacementRule]) -> list[str]:
 
 
 def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
-    """The reason and the text for a queue or limit that lets none of these tasks start."""
+    """Return the reason code and message for a queue or limit that blocks these tasks."""
     kind, name = cap
     if kind == "user":
         policy = registry.policy
@@ -530,7 +537,7 @@ def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRe
 
 
 def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> str:
-    """How many tasks hold the limit `name`, and which owner has most of them."""
+    """Describe how many tasks hold the limit `name`, and which owner has the most."""
     holders = registry.limit_holders()[name]
     ((main_owner, count),) = holders.most_common(1)
     total = holders.total()
@@ -542,7 +549,7 @@ def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRe
 
 
 def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
-    """A text that names the owners who may go first because they use no more than this owner; or an empty text."""
+    """List the owners who may go first because their share is no larger than this owner's. Empty if none."""
     policy = scheduler.registry.policy
     if not policy.is_fair:
         return ""
@@ -567,7 +574,7 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ab
 
 
 def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
-    """Whether such a task fits this worker now, and whether it would run there as its owner's own user."""
+    """Check whether such a task fits this worker now, and whether it would run there as its owner."""
     offer = worker.offer
     runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
     fit = _capacity_fit(worker, scheduling_class, no_files)
@@ -575,7 +582,7 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
 
 
 def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
-    """Whether this worker could start such a task now, or ever, with the reason in words."""
+    """Check whether this worker could start such a task now, or ever, with a human-readable reason."""
     offer = worker.offer
     why_unable = _why_unable(worker, scheduling_class, no_files)
     if not worker.is_connected:
@@ -588,7 +595,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
         why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
     elif offer.closed:
         why = f"is {offer.closed}"
-    elif not worker.could_run(scheduling_class):  # The worker lacks only the withheld GPUs.
+    elif not worker.could_run(scheduling_class):  # The worker is missing only the excluded GPUs.
         why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
@@ -606,7 +613,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
 
 
 def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
-    """A text with the free amount of each resource of which the worker has too little left for such a task."""
+    """Describe the free amount of each resource that the worker has too little of for such a task."""
 
     def free(name: str) -> int:
         return worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
@@ -615,12 +622,12 @@ def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) ->
     if not scarce and (fragmented := _fragmentation_text(worker, scheduling_class)):
         return fragmented
     if not scarce:
-        scarce = ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
+        scarce = ["cpus"]  # A task that requests no CPUs takes one slot's share of them.
     return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
 
 
 def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
-    """Why such a task fits on no device, although enough is free in total. Empty if that is not the case."""
+    """Explain why such a task fits on no device, although enough is free in total. Empty if that is not the case."""
     for name, amount in scheduling_class.needs:
         free = worker.offer.capacity.get(name, 0) - worker.used.get(name, 0)
         if amount > free or not worker.shortfall(name, amount):
@@ -637,9 +644,9 @@ def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) 
 
 
 def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
-    """Why the worker could not run such a task even when idle. Empty if it could.
+    """Explain why the worker could not run such a task even when idle. Empty if it could.
 
-    These are the rules of `KnownWorker.could_run` in words, the most helpful first. Withheld GPUs count as present.
+    This mirrors the rules of `KnownWorker.could_run`, most helpful first. Excluded GPUs count as present.
     """
     offer = worker.offer
     if scheduling_class.type not in worker.types:
@@ -672,7 +679,7 @@ def _phase_text(progress: AttemptProgress) -> str:
 
 
 def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
-    """Why a worker does not meet these constraints."""
+    """Explain why a worker does not meet these constraints."""
     for constraint in unmet:
         if constraint.op == "has" and all(key.startswith(PYTHON_LABEL) for key in constraint.keys):
             return "does not have Python " + " or ".join(key.removeprefix(PYTHON_LABEL) for key in constraint.keys)
@@ -683,7 +690,7 @@ def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
 
 
 def _none_connected(fits: tuple[WorkerFit, ...]) -> str:
-    """The text for a cluster without connected workers. It names the absent workers that could run the task."""
+    """Explain that no worker is connected, listing the disconnected workers that could run the task."""
     able = [fit.name for fit in fits if fit.ever]
     return "no worker is connected" + (f"; {', '.join(able[:NAMED_MAX])} could run it" if able else "")
 
@@ -693,7 +700,7 @@ def _come_first(position: int) -> str:
 
 
 def _quantity(name: str, thousandths: int) -> str:
-    """For example "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
+    """Format a resource amount with its noun, such as "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
     noun = {"cpus": "CPU", "gpus": "GPU", "slots": "slot"}.get(name)
     if not thousandths:
         return f"no {noun or name}"
@@ -704,13 +711,13 @@ def _quantity(name: str, thousandths: int) -> str:
 
 
 def _amount(name: str, thousandths: int) -> str:
-    """An amount of a resource as text, such as "2" or "4.0 GiB"."""
+    """Format a resource amount, such as "2" or "4.0 GiB"."""
     units = thousandths / THOUSANDTHS_PER_UNIT
     return f"{round(units / (1 << 30), 2):,} GiB" if name == "memory" else f"{units:g}"
 
 
 def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:
-    """A hint with the offered types that differ only in their module, or else with the most similar type."""
+    """Suggest the offered types that differ only in their module, or else the most similar type."""
     offered = sorted({type for worker in workers for type in worker.types})
     _, _, function = wanted.rpartition(".")
     in_other_modules = [type for type in offered if type.split(".")[-1] == function]

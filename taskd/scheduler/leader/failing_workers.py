@@ -1,4 +1,4 @@
-"""Describes ejected workers (breakers.py) for the status and for the summary of a sweep."""
+"""Describes ejected workers (see breakers.py) for the cluster status and sweep summaries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class FailingWorker(Struct, frozen=True):
     type: str
     succeeds_elsewhere: bool
     last_task: bytes
-    last_error: str  # may contain the task's output, so it is only for users who may read the task
+    last_error: str  # may contain task output; show only to users who may read the task
 
 
 class FailingWorkers:
@@ -56,7 +56,7 @@ class FailingWorkers:
     def where_failed(self, array: bytes, succeeded: int, failed: int) -> str:
         """Return a phrase that blames a sweep's failures on workers, such as "all on lab4, where none succeeded".
 
-        Empty unless that is true of all failed tasks, and this leader has seen all results.
+        Empty unless the phrase holds for every failed task and this leader has seen every result.
         """
         group = self._breakers.tripped.get(array)
         if group is None or not succeeded or not failed:

@@ -1,9 +1,9 @@
-"""Bounds the history: unmarks the notable tasks that are a year old, or that exceed their owner's quota of rows.
+"""Limits task history by unmarking retained tasks that are a year old or exceed their owner's row quota.
 
-A finished task with the *mark* `notability` is *notable*, and is not purged (tasks/history.py).
+A finished task with a retention mark (the `notability` column) is not purged (see tasks/history.py).
 
-The review deletes nothing. A task without the mark is purged like any other, `finished_age_max` after this last change.
-All arrays of a sweep lose the mark in one commit, so a change of leaders cannot leave a part of a sweep behind.
+The review itself deletes nothing: an unmarked task is purged like any other, `finished_age_max` after this last change.
+All arrays of a sweep are unmarked in one commit, so a failover cannot leave part of a sweep behind.
 """
 
 from __future__ import annotations
@@ -24,14 +24,11 @@ from taskd.scheduler.disk.version_vector import VersionVector
 from taskd.scheduler.leader.retention import Retention
 from taskd.scheduler.leader.sweep_reads import count_entries, read_arrays
 
-ROWS_AT_ONCE = 200  # Whole rows that one step reads.
+ROWS_AT_ONCE = 200  # maximum number of full rows read per step
 
 
 class HistoryReview:
-    """One pass over the notable tasks: those with files from the newest on, then the others.
-
-    Each step reads a page of them, or takes some marks away.
-    """
+    """One incremental pass over the retained tasks: first those with files, newest first, then the rest."""
 
     def __init__(
         self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float
@@ -39,14 +36,14 @@ class HistoryReview:
         settings = context.settings
         self._context = context
         self._is_merging = is_merging
-        self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # Younger tasks stay in any case.
+        self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # newer tasks are always kept
         self._expired_before_utc = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
         self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
-        self._cursor = b""  # where the next page with the first of these marks begins
+        self._cursor = b""  # start of the next page for `_remaining_marks[0]`
         self._kept_rows = Counter[str]()  # by owner
         self._judged_arrays: set[bytes] = set()
-        # The tasks and sweeps that lose their mark: for each of their rows, the commit that was judged.
+        # Tasks and sweeps to unmark. Each item maps row IDs to the commit ID that was checked.
         self._to_unmark = deque[dict[bytes, CommitId]]()
 
     @property
@@ -54,7 +51,7 @@ class HistoryReview:
         return not self._marks_left and not self._to_unmark
 
     def step(self, then: Callable[[float], None], now: float) -> None:
-        """Take the next step, and call `then`."""
+        """Unmark a batch of tasks or, if none are queued, check the next page. Then call `then`."""
         if self._to_unmark:
             self._unmark_some(then, now)
             return
@@ -63,9 +60,9 @@ class HistoryReview:
         self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
 
     def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
-        """Decide which tasks and sweeps in a page of notable rows lose their mark, then call `then`.
+        """Queue the tasks and sweeps in `page` that should lose their retention mark, then call `then`.
 
-        Sweeps need further reads, so the page is cut off after ROWS_AT_ONCE arrays.
+        Sweeps need additional reads, so the page is truncated after BATCH_ROWS arrays.
         """
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
@@ -91,7 +88,7 @@ class HistoryReview:
         read_arrays(self._context, array_ids, on_arrays, now)
 
     def _judge_task(self, row: NotableRow) -> None:
-        """Queue a task for unmarking if it has expired, or does not fit into its owner's quota."""
+        """Queue a task for unmarking if it has expired or exceeds its owner's quota."""
         if self._is_expired(row) or not self._charge_quota(row.owner, 1):
             self._to_unmark.append({row.id: row.commit_id})
 
@@ -109,13 +106,13 @@ class HistoryReview:
             self._to_unmark.append({row.id: row.commit_id for row in arrays})
 
     def _is_expired(self, row: NotableRow | TaskRow) -> bool:
-        """Whether a task is too old for the history, both by the clock and by the running time of leaders."""
+        """Whether a task is too old to retain, by both wall-clock time and accumulated leader uptime."""
         return row.finished_s < self._expired_before_utc and self._expired_commits.covers(row.commit_id)
 
     def _charge_quota(self, owner: str, row_count: int) -> bool:
-        """Charge these rows to their owner's quota if they fit, and return whether they did.
+        """Charge `row_count` rows to the owner's quota if they fit, and return whether they did.
 
-        Rows that do not fit are not charged, so a sweep that is too large displaces no older task.
+        Rows that do not fit are not charged, so an oversized sweep does not displace older tasks.
         """
         if self._kept_rows[owner] + row_count > self._context.settings.history_rows_max:
             return False
@@ -123,9 +120,9 @@ class HistoryReview:
         return True
 
     def _unmark_some(self, then: Callable[[float], None], now: float) -> None:
-        """Remove the mark from the next batch of queued tasks and sweeps, then call `then`.
+        """Remove the retention mark from the next batch of queued tasks and sweeps, then call `then`.
 
-        A task or sweep that has changed since it was judged is left to the next review.
+        Any that changed after being checked are left for the next review.
         """
         groups = [self._to_unmark.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._to_unmark)))]
 

@@ -1,4 +1,4 @@
-"""Gives Slurm jobs their numbers. The counter is a watermark, which is written in the same commit as the job."""
+"""Assigns Slurm job numbers from a watermark counter that is written in the same commit as the job."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from taskd.scheduler.context import SchedulerContext
 
 
 def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> NewTask:
-    """The task with the next number if it is a Slurm job, otherwise unchanged. An array takes one count for itself and
-    one for each entry."""
+    """Return the task with the next job number if it is a Slurm job, otherwise unchanged.
+
+    An array consumes one counter value for itself and one per array task.
+    """
     if new.spec.software != SLURM_JOB:
         return new
     count = int(common.metadata.watermark("", COUNTER))
@@ -24,8 +26,8 @@ def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> N
 
 
 def _scheduler_index(common: SchedulerContext) -> int:
-    """This scheduler's index among all known schedulers, connected or not, in the order of their node ids.
+    """Return this scheduler's index among all known schedulers (connected or not), ordered by node ID.
 
-    It becomes the last digit of job numbers, so that leaders that cannot reach each other give different numbers.
+    The index is the last digit of a job number, so partitioned leaders never assign the same number.
     """
     return sum("scheduler" in row.roles and row.node_id < common.node.node_id for row in common.nodes.values())

@@ -1,8 +1,9 @@
-"""Results of attempts that are not, or no longer, the open attempt of their task.
+"""Handles late results: results of attempts that are not, or are no longer, their task's open attempt.
 
-A success finishes an unfinished task, whichever leader handed it out. If the task has ended, the result is added to its
-record, so that second runs are visible. A result is not acknowledged while the rows of its leader are missing, so the
-worker sends it again. If all schedulers are merged and none knows the attempt, its row was lost with a disk.
+A success finishes an unfinished task, regardless of which leader dispatched the attempt. If the task has already
+finished, the result is added to its record so that duplicate runs are visible. A result is not acknowledged while the
+dispatching leader's rows are missing, so the worker resends it. If all schedulers have merged and none knows the
+attempt, its row was lost in a disk failure.
 """
 
 from __future__ import annotations
@@ -22,8 +23,13 @@ from taskd.scheduler.replication.standby_tracker import StandbyTracker
 
 
 class LateResults:
-    """Processes late results. For `ensure_loaded`, see Leader. `acknowledged` collects keys by worker. `on_finished` is
-    called again for results whose tasks had to be loaded."""
+    """Processes late results.
+
+    Args:
+        ensure_loaded: See `Leader.ensure_loaded`.
+        acknowledged: Collects the attempts to acknowledge, by worker.
+        on_finished: Called again for results whose tasks had to be loaded from disk.
+    """
 
     def __init__(
         self,
@@ -48,8 +54,11 @@ class LateResults:
         self._on_finished = on_finished
 
     def process(self, sender: int, late: list[AttemptEnded], now: float) -> None:
-        """Process results, and acknowledge those whose commit is known, now or after a read. A result without a valid
-        signature is ignored and never acknowledged, because another scheduler may know an older secret."""
+        """Process late results and acknowledge those whose commit is known, possibly after a disk read.
+
+        A result with an invalid signature is ignored but not acknowledged, because another scheduler may know an older
+        secret.
+        """
         genuine = set(self._context.common.signer.verified_keys(dict.fromkeys(ended.key for ended in late)))
         if forged := [ended.key for ended in late if ended.key not in genuine]:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
@@ -74,26 +83,25 @@ class LateResults:
             self._look_up(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
-        """Queue the acknowledgement of a late result, and stop tracking its attempt as one of an unknown leader."""
+        """Queue the acknowledgment of a late result, and stop tracking its attempt as foreign."""
         self._to_acknowledge[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:
             worker.foreign_attempts.pop(key, None)
 
     def _cancel_open_attempt(self, task: Task, key: AttemptKey) -> None:
-        """Call off the open attempt of a task, because another attempt has succeeded."""
+        """Cancel a task's open attempt because another attempt succeeded."""
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=True))
 
     def _look_up(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
-        """Read the tasks of these results from disk. A result is added to the record of a finished task. Results of
-        unfinished tasks are processed again, when the tasks are in memory."""
+        """Read the tasks for these results from disk, then process the results."""
         ids = sorted({ended.key.task_id for ended in not_in_memory})
 
         def found(rows: dict[bytes, TaskRow], now: float) -> None:
-            """Add results to the records of finished tasks, and process again those whose tasks are now in memory."""
+            """Record the results of finished tasks, and reprocess those whose tasks are now in memory."""
             ended_tasks: dict[bytes, Task] = {}
             loaded: list[AttemptEnded] = []
             for ended, is_known in not_in_memory.items():
@@ -102,7 +110,7 @@ class LateResults:
                 if task_id in self._lifecycle.tasks:
                     loaded.append(ended)
                     continue
-                # Schedulers may have come or gone during the read, so the commit must be known before and after it.
+                # Schedulers may join or leave during the read, so the commit must be known both before and after.
                 is_covered = self._outbox.version_vector.covers(ended.key.commit_id)
                 is_known_still = is_covered or self._standbys.has_all_commits(now)
                 if not (is_known and is_known_still):

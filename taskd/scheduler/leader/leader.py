@@ -1,9 +1,9 @@
-"""The leader accepts submissions, sends attempts to workers and records their results. It exists for one term.
+"""The leader, which accepts submissions, dispatches attempts and records their results for one term.
 
-lifecycle.py decides the states of a task, placement.py its worker, and election.py which scheduler leads. This module
-connects them to the messages of workers. Placement runs once for all events of a turn, in `end_turn`.
+lifecycle.py manages task states, placement.py chooses workers, and election.py elects the leader. This module connects
+them to worker messages. Placement runs once per event loop iteration, in `end_turn`.
 
-A worker's *foreign* attempts were assigned by another leader, whose rows have not been merged yet.
+A worker's *foreign* attempts were assigned by another leader whose rows have not been merged yet.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ from taskd.scheduler.replication.merger import Merger
 from taskd.scheduler.replication.standby_tracker import StandbyTracker
 from taskd.util.formats.limits import BUILT_IN_TYPES
 
-AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
-REVIEW_S = RECALL_WAITED_S  # So a review sees each prefetched task before it is overdue.
-_SPAWN_FAILED = Outcome.SPAWN_FAILED  # Looked up once, because that is slow.
+AWAIT_WORKERS_S = 2.0  # how long a new leader waits for connected workers to report their running attempts
+REVIEW_S = RECALL_WAITED_S  # so that a review sees each prefetched task before it is overdue
+_SPAWN_FAILED = Outcome.SPAWN_FAILED  # cached because enum member lookup is slow
 
 
 class Leader:
@@ -77,22 +77,22 @@ class Leader:
         self.lifecycle = TaskLifecycle(context, self.task_cache)
         self.rules = PlacementRules(self.task_cache, self.registry)
         self.call_history = CallHistory(self.registry)
-        self.is_handing_out = False  # whether handing out tasks was allowed in the last turn
+        self.is_handing_out = False  # whether dispatch was allowed in the last iteration
         self.admission = Admission(context, self.task_cache.counts)
         self._node = context.common.node
         self._connected = context.common.connected
         self._nodes = context.common.nodes
-        # These parts exchange rows with other schedulers.
+        # Replication.
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._adoption = Adoption(context, self.lifecycle, self.registry)
         self._reconciler = Reconciler(context, self.lifecycle, self.registry, self._adoption)
         self.merger = Merger(context, self.worker_expiry.on_row_merged, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._on_merged)
-        # These parts process results.
+        # Result processing.
         self._retention = Retention(context)
         self.failing_workers = FailingWorkers(self.rules.breakers, self.registry)
         self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
-        # The attempts to acknowledge in this turn, by worker.
+        # Attempts to acknowledge at the end of this iteration, by worker.
         self._to_acknowledge: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
         self._late_results = LateResults(
             context,
@@ -105,38 +105,40 @@ class Leader:
             on_finished=self.on_finished,
         )
         self._at_most_once = AtMostOnceGuard(context, self.task_cache.queue, self.standbys)
-        # These parts decide which tasks start.
+        # Scheduling.
         self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
         self.preemption = Preemption(context, self.task_cache.queue, self.registry, self.rules)
-        self._awaited_workers: dict[int, None] = {}  # workers whose report placement waits for
-        self._registering: dict[int, msg.Register] = {}  # by worker: a report that waits for a read from disk
+        self._awaited_workers: dict[int, None] = {}  # placement is paused until these workers report
+        self._registering: dict[int, msg.Register] = {}  # registrations waiting for a disk read, by worker
         self.deferred_failures = DeferredFailures(
             context, self.lifecycle, self.registry, self.standbys, self._registering
         )
         self.schedules = Schedules(context)
-        self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
+        self._metadata_version = -1  # metadata version of the queue settings in effect
         self._purger = Purger(
             self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.has_all_commits
         )
-        self._being_retried: dict[int, set[bytes]] = {}  # by call: the tasks whose rows are being read for a retry
-        # For each disconnected worker: when its open attempts count as lost.
+        self._being_retried: dict[int, set[bytes]] = {}  # tasks whose rows are being read for a retry
+        # When each disconnected worker's open attempts are declared lost.
         self._grace_deadlines: Deadlines[int] = Deadlines()
-        # The later deadline for attempts that have run for long.
+        # The extended deadline for long-running attempts.
         self._long_task_deadlines: Deadlines[int] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
-        self._calls_awaiting_read: dict[int, None] = {}  # client calls that wait for a read from disk
+        self._calls_awaiting_read: dict[int, None] = {}  # client calls waiting for a disk read
 
     @property
     def awaits_workers(self) -> bool:
-        """Whether placement waits for a worker's registration, as it does briefly at the start of a term."""
+        """Whether placement is paused until a worker registers, which happens briefly at the start of a term."""
         return bool(self._awaited_workers)
 
     def ensure_loaded(
         self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float
     ) -> None:
-        """Load the unfinished tasks among `ids` into memory, then call `then`. It gets all rows that were read,
-        including those of finished tasks."""
+        """Load the unfinished tasks among `ids` into memory, then call `then`.
+
+        The callback receives all rows that were read, including those of finished tasks.
+        """
 
         def found(rows: dict[bytes, msg.TaskRow], now: float) -> None:
             for row in rows.values():
@@ -146,7 +148,7 @@ class Leader:
 
         self.context.read_rows(ids, found, now, but=self.lifecycle.tasks)
 
-    # -- The start of a term -------------------------------------------------------------------------------------------
+    # -- Start and end of a term ---------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now: float) -> None:
         """Load the unfinished tasks. Open attempts wait for their workers to reconnect."""
@@ -157,8 +159,10 @@ class Leader:
             self.dependencies.register(dependent.id, dependent.state, dependent.after)
 
     def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
-        """Start to lead, after everything is loaded. `others` are the connected schedulers. For `is_behind`, see
-        at_most_once.py."""
+        """Start leading, once the backlog is loaded.
+
+        `others` are the connected schedulers. For `is_behind`, see at_most_once.py.
+        """
         self._remember_schedulers(now)
         self.worker_expiry.drop_former_workers([self.context.common.node, *others])
         for node in others:
@@ -183,7 +187,7 @@ class Leader:
         self._timers.set("tidy", now + PRUNE_S)
 
     def close(self) -> None:
-        """Stop, because another scheduler leads. Reads that are in progress are ignored."""
+        """Step down in favor of another leader. Reads still in flight are ignored."""
         self.context.is_over = True
         self.standbys.answer_waiting_calls(is_closing=True)
         for call in self._calls_awaiting_read:
@@ -196,14 +200,15 @@ class Leader:
         self._awaited_workers[node_id] = None
 
     def _resume_placement_for(self, node_id: int) -> None:
-        """Let placement stop waiting for this worker's report."""
         self._awaited_workers.pop(node_id, None)
 
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
-        """Handle a closed connection. A worker's tasks may still run, so wait for it unless it stopped in good
-        order."""
+        """Handle a peer disconnect.
+
+        A worker's tasks may still be running, so it gets a grace period unless it shut down cleanly.
+        """
         self._resume_placement_for(event.node_id)
         self._registering.pop(event.node_id, None)
         worker = self.registry.get(event.node_id)
@@ -222,8 +227,7 @@ class Leader:
             self._start_grace_period(worker, self.context.settings.worker_grace_s, now)
 
     def _start_grace_period(self, worker: KnownWorker, grace_s: float, now: float) -> None:
-        """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
-        run for long."""
+        """Schedule a disconnected worker's attempts to be declared lost after `grace_s` (later if long-running)."""
         for task in worker.assigned.values():
             task.unreachable_since_utc = task.unreachable_since_utc or self.context.utc(now)
         self._grace_deadlines.set(worker.node_id, now + grace_s)
@@ -231,30 +235,33 @@ class Leader:
             self._long_task_deadlines.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
     def _is_worth_waiting(self, task: Task, now: float) -> bool:
-        """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task
-        that has run for long, and a cancelled task gets no new attempt that could return its files."""
+        """Whether this task gets the longer grace period while its worker is disconnected.
+
+        Restarting a long-running task would waste its work, and a cancelled task gets no new attempt that could return
+        its files.
+        """
         started_utc = task.record.attempts[-1].started_utc
         if task.state is CANCELLING:
             return bool(started_utc and task.spec.files is not None and task.spec.files.fetch)
         return task.state is RUNNING and self.context.utc(now) - started_utc > self.context.settings.long_task_grace_s
 
     def _declare_lost(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
-        """End these tasks' attempts on this worker as lost. `reason` is for users, and `cause` for the metrics."""
+        """Mark the worker's attempts of `tasks` as lost. `reason` is shown to users; `cause` is a metrics label."""
         for task in list(tasks):
             worker.release(task)
             self.lifecycle.lose_attempt(task, reason, cause, self.context.utc(now))
 
-    # -- Workers' messages ---------------------------------------------------------------------------------------------
+    # -- Worker messages -----------------------------------------------------------------------------------------------
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """Register a worker, after loading the tasks of the commands that it still runs.
+        """Register a worker after loading the tasks of the commands it is still running.
 
-        If those commands were declared lost, their tasks may be only on disk. They must be in memory first, because the
-        worker reports starts, copies and results as soon as it is registered.
+        If those commands were declared lost, their tasks may exist only on disk. They must be loaded first, because the
+        worker reports starts, snapshots and results as soon as it is registered.
         """
         received_at = self.context.common.awake(now)
         if self._connected_worker(sender) is not None:
-            self._register(sender, message, received_at, now)  # It was not away.
+            self._register(sender, message, received_at, now)  # The worker never disconnected.
             return
 
         def loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
@@ -268,14 +275,14 @@ class Leader:
             self._pause_placement_for(sender, now)
 
     def _register(self, sender: int, message: msg.Register, received_at: float, now: float) -> None:
-        """Accept a worker's registration, and reconcile the attempts that it reports with our own records.
+        """Accept a worker's registration and reconcile the attempts it reports with the leader's records.
 
-        Attempts that the worker no longer has are lost; unwanted ones are cancelled.
+        Attempts that the worker no longer has are declared lost; unwanted ones are cancelled.
         """
         term = self.term
         node = self._connected.get(sender)
         if node is None:
-            return  # The worker disconnected while this message waited.
+            return  # The worker disconnected while this message was queued.
         self._resume_placement_for(sender)
         worker = self.registry.get_or_add(sender)
         worker.on_registered(node, message.offer, self.context.utc(now))
@@ -287,7 +294,7 @@ class Leader:
         self.worker_expiry.remember(worker, now)
         self.outbox.send(sender, msg.Registered(term))
         if message.unacknowledged:
-            # The results follow at once. Their tasks must not be handed out again before that.
+            # The results will follow immediately. Do not redispatch their tasks until they arrive.
             self._pause_placement_for(sender, now)
         for other in take_expected_with(worker, self.registry):
             self._awaited_workers[other.node_id] = None
@@ -318,13 +325,13 @@ class Leader:
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
     def _reconcile_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
+        """Reconcile the worker's foreign attempts again, now that their tasks are in memory."""
         if worker.is_connected:
             self._resume_placement_for(worker.node_id)
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
 
     def on_offering(self, sender: int, message: msg.Offering, now: float) -> None:
-        """Apply a worker's new offer of slots and resources, or put it into the worker's pending registration."""
+        """Apply a worker's new offer, or update its pending registration if it is not registered yet."""
         worker = self._connected_worker(sender)
         if worker is not None:
             earlier_services = set(worker.offer.services)
@@ -345,7 +352,7 @@ class Leader:
             worker.usage = message
 
     def on_inventory(self, sender: int, message: msg.Inventory, now: float) -> None:
-        """A worker lists all its attempts. An attempt that it has received and does not list is lost."""
+        """Handle a worker's full list of attempts. Any attempt that it received but does not list is declared lost."""
         worker = self._connected_worker(sender)
         if worker is None:
             return
@@ -359,7 +366,8 @@ class Leader:
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
         """Record the starts, progress and memory use that a worker reports.
 
-        An attempt that only uploads its results frees its slot. A new start may let the worker download a later input.
+        An attempt frees its slot once it is only uploading results. A new start may trigger an input download for a
+        later task.
         """
         now_utc = self.context.utc(now)
         reporter = self._connected_worker(sender)
@@ -381,8 +389,10 @@ class Leader:
                 self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
-        """Record results. They are acknowledged when the changes are durable, unless they need rows that are
-        missing."""
+        """Record a worker's results.
+
+        They are acknowledged once the changes are durable, unless they depend on rows that have not been merged yet.
+        """
         worker = self._connected_worker(sender)
         if worker is None:
             return  # The worker will register again and resend the results.
@@ -400,7 +410,7 @@ class Leader:
             if task is None:
                 late.append(ended)
                 continue
-            # The attempt's worker is the sender, unless the worker came back under another node id.
+            # This is normally the sender, unless the worker reconnected under a different node ID.
             self.registry.get_or_add(task.record.attempts[-1].worker).release(task)
             judged = self.rules.memory.on_ended(task, worker, ended, now_utc) if task.spec.type == "command" else ended
             if judged.outcome == _SPAWN_FAILED:
@@ -425,7 +435,7 @@ class Leader:
     # -- Clients -------------------------------------------------------------------------------------------------------
 
     def on_submitted(self, event: ev.Submitted, now: float) -> None:
-        """Take all tasks of a submission, or none."""
+        """Accept or reject a submission atomically."""
         if event.run is not None and not self.schedules.should_start(event.run):
             self.outbox.after_durable(Reply(event.call, Conflict("the schedule has changed")))
             return
@@ -442,7 +452,7 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, refusal))
             return
         retried = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
-        if retried:  # The original tasks are read first, because they record their retry in the same commit.
+        if retried:  # Read the original tasks first, so that they are linked to their retries in the same commit.
             self._calls_awaiting_read[event.call] = None
             self._being_retried[event.call] = set(retried)
             self.admission.reserve(event)
@@ -452,15 +462,14 @@ class Leader:
             self._accept(event, now)
 
     def limits_in_use(self) -> set[str]:
-        """The names of all limits of tasks that wait for a worker or run."""
+        """Return the names of the limits used by queued or running tasks."""
         waiting = {name for scheduling_class in self.lifecycle.queue.waiting() for name, _ in scheduling_class.limits}
         return waiting | {name for kind, name in self.policy.in_use if kind == "limit"}
 
     def _accept_retries(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """Accept a submission of manual retries, now that the original tasks are read, and link each original to its
-        retry.
+        """Accept a submission of manual retries and link each original task (in `rows` or in memory) to its retry.
 
-        The submission is rejected if it retries an array that already has another retry.
+        The submission is rejected if it retries an array that already has a different retry.
         """
         del self._calls_awaiting_read[event.call]
         del self._being_retried[event.call]
@@ -480,7 +489,7 @@ class Leader:
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
-            # An old array may be part of a young sweep. It can be written, because a purge reads its row again.
+            # An old array may belong to a recent sweep. Writing it is safe because the purger rereads the row.
             if row is not None and (is_array(row.id) or not self._retention.may_be_purged(row)):
                 task = Task.from_row(row)
             if task is not None:
@@ -489,8 +498,10 @@ class Leader:
                     self.dependencies.on_retried(task.id, now)
 
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
-        """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
-        have ended since."""
+        """Accept the submitted tasks, skipping IDs in `rows`.
+
+        Those were submitted earlier by an identical request and have since finished.
+        """
         now_utc = self.context.utc(now)
         tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
         known = []
@@ -503,9 +514,9 @@ class Leader:
         self.outbox.after_durable(Reply(event.call, known, promises=True))
 
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
-        """Cancel tasks for a client, and reply with the ids of those that were unfinished.
+        """Cancel tasks for a client, and reply with the IDs of those that were unfinished.
 
-        If the user has cancelled all of them before, their workers are also told to stop waiting for them.
+        If the user already cancelled all of them, also tell their workers to stop waiting for them.
         """
         self._calls_awaiting_read[event.call] = None
 
@@ -514,7 +525,7 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, found))
 
         tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
-        # A request that also names new tasks, such as a sweep after its retry, does not count as a second cancel.
+        # A request that includes new tasks (e.g. a sweep after a retry) does not count as a second cancel.
         if event.is_by_id and all(map(self.was_cancelled_by_user, tasks)):
             self._repeat_cancels(tasks, now)
         for task in tasks:
@@ -522,14 +533,14 @@ class Leader:
         self._cancel(event.ids, event.user, cancelled, now)
 
     def was_cancelled_by_user(self, task: Task) -> bool:
-        """Whether a client has asked this leader to cancel the task, or its array."""
+        """Whether a client asked this leader to cancel the task or its array."""
         array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
-        """Pass on to workers that a user has cancelled these tasks a second time. An array stands for its entries.
+        """Notify workers that a user cancelled these tasks a second time. Arrays are expanded to their tasks.
 
-        If a worker is away and only its longer grace period is left, its cancelled attempts are declared lost at once.
+        If a disconnected worker is in its extended grace period, its cancelled attempts are declared lost immediately.
         """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
@@ -548,11 +559,11 @@ class Leader:
                 )
 
     def _cancel(self, ids: list[bytes], user: str, then: Callable[[list[bytes], float], None], now: float) -> None:
-        """Cancel the unfinished tasks among `ids` for `user`, then call `then` with their ids."""
+        """Cancel the unfinished tasks among `ids` on behalf of `user`, then call `then` with their IDs."""
         self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, user, now), now), now)
 
     def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
-        """Cancel the tasks among `ids` that are in memory, and tell their workers. Returns the ids of these tasks."""
+        """Cancel the in-memory tasks among `ids`, notify their workers, and return the IDs of those tasks."""
         found: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
@@ -568,7 +579,7 @@ class Leader:
             if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
             elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
-                # The worker is away, in its longer grace period. Check again whether its tasks are worth the wait.
+                # The worker is in its extended grace period. Recheck whether its tasks still qualify for it.
                 self._grace_deadlines.set(node_id, now)
         return found
 
@@ -596,7 +607,7 @@ class Leader:
         self.outbox.after_durable(Reply(call, reached))
 
     def on_drain_requested(self, event: ev.DrainRequested, now: float) -> None:
-        """Drain a worker and recall the tasks that it has not started, or resume the worker."""
+        """Drain a worker and recall its unstarted tasks, or resume the worker if `event.reason` is None."""
         worker = self.registry.get(event.node_id)
         if worker is None:
             self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has the node id {event.node_id}")))
@@ -612,14 +623,14 @@ class Leader:
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason or ""))
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
-        """Forget a node that is away. Its attempts are not waited for any more."""
+        """Forget a disconnected node and declare its attempts lost."""
         worker = self.registry.get(event.node_id)
         if worker is not None and event.node_id not in self._connected:
             self._declare_lost(worker, worker.assigned.values(), "its worker was forgotten", "worker_lost", now)
         self.worker_expiry.on_forget_requested(event, now)
 
     def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
-        """Store and apply the settings of a queue, or a schedule."""
+        """Store a change to a queue's settings or to a schedule."""
         metadata = self.context.common.metadata
         now_utc = self.context.utc(now)
         try:
@@ -632,8 +643,10 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, None, promises=True))
 
     def _apply_queue_settings(self, now: float) -> None:
-        """Apply queue settings that a client or a merge has changed. Recall prefetched tasks of paused or limited
-        queues."""
+        """Apply queue settings changed by a client or a merge.
+
+        Prefetched tasks in paused or limited queues are recalled.
+        """
         metadata = self.context.common.metadata
         if self._metadata_version == metadata.version:
             return
@@ -656,10 +669,13 @@ class Leader:
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.mark_all_fresh()
 
-    # -- What other leaders have decided -------------------------------------------------------------------------------
+    # -- Merging with other leaders ------------------------------------------------------------------------------------
 
     def _room_for_entries(self, owner: str) -> int | None:
-        """How many entries this owner's arrays may get now. None during a merge, which may bring entries."""
+        """Return how many array tasks may be materialized for `owner` now.
+
+        Returns None during a merge, which may add array tasks.
+        """
         if self.merger.is_busy:
             return None
         if self.is_stopping or self.outbox.is_disk_low:
@@ -667,22 +683,22 @@ class Leader:
         return self.admission.room_for_entries(owner)
 
     def _on_merged(self, now: float) -> None:
-        """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
-        self._remember_schedulers(now)  # The other scheduler may have forgotten some of us.
+        """After a merge, reconcile the attempts that the other scheduler dispatched."""
+        self._remember_schedulers(now)  # The other scheduler may have forgotten some schedulers.
         for worker in self.registry:
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
             if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
                 self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
 
     def _remember_schedulers(self, now: float) -> None:
-        """Store that this scheduler and its standbys are in sync now, and which commits they have."""
+        """Record that this scheduler and its standbys are in sync, and which commits they have."""
         self._nodes.write_scheduler(self._node, self.context.utc(now), self.outbox.version_vector.commit_ids())
         self.standbys.remember_all(now)
 
-    # -- Placing -------------------------------------------------------------------------------------------------------
+    # -- Placement -----------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: acknowledge results, run the timers that are due, and hand out tasks."""
+        """Finish an event loop iteration: acknowledge results, run due timers and dispatch tasks."""
         for node_id, keys in self._to_acknowledge.items():
             if keys:
                 self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
@@ -703,7 +719,8 @@ class Leader:
         if self.policy.queues:
             self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
         self.schedules.end_turn(now)
-        self.rules.reservations.release_outdated()  # A holder may have been cancelled, or a worker lost.
+        # A reservation's holder may have been cancelled, or its worker lost.
+        self.rules.reservations.release_outdated()
         queue = self.lifecycle.queue
         may_hand_out = not (self.is_stopping or self._awaited_workers or has_overdue_timers)
         self.is_handing_out = may_hand_out
@@ -711,14 +728,14 @@ class Leader:
             if may_hand_out and (self.registry.with_new_capacity or queue.fresh):
                 self._dispatch.hand_out(now_utc)
             self.task_cache.end_turn(now)
-            # Placement can move spilled tasks to the head of a queue, or end a reservation. Then it runs again.
+            # Repeat if placement moved spilled tasks to the head of a queue or released a reservation.
             if not (may_hand_out and (self.registry.with_new_capacity or queue.fresh)):
                 break
 
-    # -- Time ----------------------------------------------------------------------------------------------------------
+    # -- Timers --------------------------------------------------------------------------------------------------------
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
-        """When tick has something to do, monotonic."""
+        """Return the monotonic time at which `tick` next needs to run."""
         timers_utc = earliest(self.task_cache.timers.next(), self.schedules.next_due_utc())
         return earliest(
             self._grace_deadlines.next(),
@@ -731,7 +748,7 @@ class Leader:
         )
 
     def tick(self, now: float) -> None:
-        """Run the periodic jobs that are due, and declare attempts lost whose worker has stayed away for too long."""
+        """Run due periodic jobs, and handle expired grace periods of disconnected workers."""
         for timer in self._timers.pop_due(now):
             if timer == "await":
                 self._awaited_workers.clear()
@@ -754,11 +771,11 @@ class Leader:
             self._on_grace_expired(node_id, now)
 
     def _on_grace_expired(self, node_id: int, now: float) -> None:
-        """Declare the attempts of an absent worker lost. Long tasks are spared while their own grace period lasts."""
+        """Declare a disconnected worker's attempts lost, except those still in their extended grace period."""
         worker = self.registry.get(node_id)
         if worker is None:
             return  # The worker was forgotten.
-        if node_id in self._registering:  # The worker is back, and only waits for our disk.
+        if node_id in self._registering:  # The worker has reconnected and is only waiting for a disk read.
             self._grace_deadlines.set(node_id, now + REVIEW_S)
             return
         spares_long_tasks = self._long_task_deadlines.get(node_id) is not None
@@ -771,15 +788,12 @@ class Leader:
         self._declare_lost(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _recall_overdue(self, now: float) -> None:
-        """Recall the tasks that have waited at a worker for too long, and set the timer for the next check."""
+        """Recall tasks that have been queued on a worker for too long, and schedule the next check."""
         if (next_s := self._dispatch.recall_overdue(self.context.utc(now))) is not None:
             self._timers.set("overdue", now + next_s)
 
     def _purge(self, now: float) -> None:
-        """Take the next step in deleting old finished tasks.
-
-        If more is left to do, the next step follows in a second.
-        """
+        """Run one step of purging old finished tasks. If work remains, the next step runs in a second."""
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._retention.advance_leader_time(now)
         self._purger.step(lambda now: self._timers.set("purge", now + 1.0), now)
@@ -791,7 +805,7 @@ class Leader:
         return is_changing or is_retried or self.dependencies.is_needed(task_id)
 
     def gives_up_utc(self, task: Task) -> float | None:
-        """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
+        """Return when this task's open attempt will be declared lost. Its worker must be disconnected."""
         node_id = task.record.attempts[-1].worker
         due = self._grace_deadlines.get(node_id)
         if due is None or self._is_worth_waiting(task, due):

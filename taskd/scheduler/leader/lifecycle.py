@@ -1,10 +1,8 @@
-"""The state changes of the leader's tasks, from acceptance to the end. Every change is written to the outbox.
+"""Task state transitions on the leader, from acceptance to completion. Every change is written to the outbox.
 
 task_cache.py decides which tasks are in memory and which are only on disk.
 
-Tasks use the wall clock, and connections the monotonic clock.
-
-An attempt is *open* until it has an outcome. A *copy* is a checkpoint of the directory of a task with `resume`.
+Task times use the wall clock; connection times use the monotonic clock. An attempt is *open* until it has an outcome.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptKey, Attem
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.task_cache import TaskCache
 
-# Enum members are looked up once, because that is slow (see the states in spec.py).
+# Cached because enum member lookup is slow (see the states in spec.py).
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
 REASON_CHARS_MAX = 200
 _OK = Outcome.OK
@@ -61,11 +59,11 @@ _UNAVAILABLE = Outcome.UNAVAILABLE
 
 
 class TaskLifecycle:
-    """Changes the states of tasks during one term."""
+    """Applies task state transitions during one term."""
 
     def __init__(self, context: LeaderContext, task_cache: TaskCache) -> None:
         self.task_cache = task_cache
-        # Shortcuts into the task cache, because every task uses them several times.
+        # Aliases into the task cache; these are on the hot path.
         self.tasks = task_cache.tasks
         self.queue = task_cache.queue
         self._timers = task_cache.timers
@@ -75,14 +73,14 @@ class TaskLifecycle:
         self._random = context.common.random
         self._crash_limit = context.settings.crash_limit
         self._copy_problems: dict[AttemptKey, str] = {}  # see CopyStatus
-        # For dependencies.py: new tasks that wait for other tasks and, while any task waits, all tasks that end.
+        # For dependencies.py: new tasks with dependencies and, while any exist, every task that finishes.
         self.dependency_changes: list[Task] = []
         self.has_dependents = False
 
-    # -- From the outside ----------------------------------------------------------------------------------------------
+    # -- External changes ----------------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now_utc: float) -> list[Task]:
-        """Load unfinished tasks from the store. Returns the tasks that have an open attempt."""
+        """Load unfinished tasks from the store, and return those with an open attempt."""
         tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
@@ -91,7 +89,7 @@ class TaskLifecycle:
         return [task for task in tasks if task.key is not None]
 
     def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
-        """Replace a task by `row`, the result of a merge, and write it."""
+        """Replace a task with the merged `row`, and persist it."""
         task = self.tasks.get(row.id)
         fresh = Task.from_row(row)
         if task is None:
@@ -113,15 +111,16 @@ class TaskLifecycle:
         return task
 
     def report_to_dependencies(self, task: Task) -> None:
-        """Report a task to dependencies.py: it waits for other tasks, or they may wait for it."""
+        """Notify dependencies.py of a task that has dependencies or may have dependents."""
         self.dependency_changes.append(task)
         self.has_dependents = True
 
     def _resolve_merged(self, task: Task, now_utc: float) -> None:
-        """Keep a task from running again if a merge has left it without an open attempt, and it must not get another.
+        """Prevent a task from rerunning if a merge left it without an open attempt and it must not get another.
 
-        One leader may have stored a cancellation while the attempt ended under another. An open array is skipped,
-        because it ends only after its entries. And the merge itself closes attempts, regardless of `on_lost`.
+        One leader may have stored a cancellation while the attempt finished under another. Open arrays are skipped,
+        because an array finishes only after its tasks do. The merge itself also closes attempts, regardless of
+        `on_lost`.
         """
         if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
@@ -129,8 +128,10 @@ class TaskLifecycle:
             self._defer(task, now_utc)
 
     def accept(self, new: NewTask, now_utc: float) -> bool:
-        """Accept a new task. Returns False if its id is known, because the submission was sent twice. Such a task may
-        have ended since the store was asked for it."""
+        """Accept a new task, or return False if it is a duplicate submission.
+
+        The original may have finished since the store was queried for it.
+        """
         if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
             return False
         spec = new.spec
@@ -143,7 +144,8 @@ class TaskLifecycle:
             state = OPEN
         task = Task(new.id, spec, new.spec_bytes, state, Record([], due_utc=spec.not_before_utc if is_early else 0.0))
         if spec.entry is not None:
-            task.changed_s = max(now_utc, spec.submitted_s)  # Its array may have waited for a time or for other tasks.
+            # Its array may have waited for a start time or dependencies.
+            task.changed_s = max(now_utc, spec.submitted_s)
         self.task_cache.add(task)
         self._outbox.insert(task)
         if spec.array is None:
@@ -153,7 +155,7 @@ class TaskLifecycle:
         return True
 
     def on_dependencies_met(self, task: Task, now_utc: float) -> None:
-        """The dependencies of this task are met. It now waits for its start time, or for a worker."""
+        """Queue a task whose dependencies are met, or schedule it if its start time is in the future."""
         if task.spec.not_before_utc > now_utc:
             task.record.due_utc = task.spec.not_before_utc
             self.task_cache.move(task, SCHEDULED, now_utc)
@@ -162,9 +164,9 @@ class TaskLifecycle:
             self._requeue(task, now_utc)
 
     def link_retry(self, task: Task, retry_id: bytes) -> None:
-        """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
+        """Record that `retry_id` retries this finished task, or some of this array's tasks."""
         task.retried_as = max(task.retried_as, retry_id)
-        if task.notability and retry_id in self.tasks:  # Otherwise a failure would outlive the success of its retry.
+        if task.notability and retry_id in self.tasks:  # Otherwise the failure would outlive its successful retry.
             self._mark_notable(self.tasks[retry_id], task.notability)
         if task.finished_s:
             self._outbox.amend(task)
@@ -172,14 +174,16 @@ class TaskLifecycle:
             self._outbox.update(task)
 
     def cancel(self, task: Task, now_utc: float, user: str = "") -> None:
-        """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended. `user` has asked for it;
-        it is empty if taskd has decided."""
+        """Cancel a task immediately if it has no open attempt, otherwise once the attempt finishes.
+
+        `user` is the requester, or empty if taskd itself cancels the task.
+        """
         if task.record.cancel_wanted:
             return
         task.record.cancel_wanted = True
         task.record.cancelled_by = "" if user == task.spec.owner else user
         if task.state is OPEN:
-            # The array's entries are cancelled first.
+            # The array's tasks are cancelled first.
             self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
             self._outbox.update(task)
         elif task.key is None:
@@ -191,12 +195,12 @@ class TaskLifecycle:
     # -- Attempts ------------------------------------------------------------------------------------------------------
 
     def begin_attempt(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
-        """Create the next attempt of a task that was just taken from the queue, for this worker."""
+        """Create the next attempt of a just-dequeued task, assigned to `worker`."""
         outbox = self._outbox
         attempts = task.record.attempts
         number = max(len(attempts), *(attempt.number for attempt in attempts)) + 1 if attempts else 1
         generation = attempts[-1].generation if attempts else 0
-        if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
+        if number == 1 and task.spec.entry is None:  # Array tasks inherit their array's time.
             self._stats.wait.observe(now_utc - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
@@ -213,12 +217,12 @@ class TaskLifecycle:
         return key
 
     def task_of_open_attempt(self, key: AttemptKey) -> Task | None:
-        """The task whose open attempt has this key. None if the attempt has ended or is unknown."""
+        """Return the task whose open attempt is `key`, or None if that attempt is closed or unknown."""
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
     def on_started(self, started: AttemptStarted, now_utc: float) -> None:
-        """Record a worker's report about an open attempt: its copies, its progress, and its start."""
+        """Record the snapshots, progress and start time that a worker reports for an open attempt."""
         task = self.task_of_open_attempt(started.key)
         if task is not None and started.copies is not None and task.spec.resumes:
             self._record_copies(task, started.key, started.copies)
@@ -229,13 +233,13 @@ class TaskLifecycle:
                 self._outbox.after_durable(AnnounceNode("task.progress", worker, line, task.id, task.spec.owner))
             task.progress = started.progress
         if task is None or task.state is not ASSIGNED or not started.started_utc:
-            return  # The attempt has no process yet. Or it has ended, or was cancelled or lost, in the meantime.
+            return  # The attempt has no process yet, or has since finished, been cancelled or been lost.
         task.record.attempts[-1].started_utc = started.started_utc
         self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
     def _record_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
-        """Store the copies that a worker reports for an attempt, and remember why copying fails, if it does."""
+        """Store the snapshots that a worker reports for an attempt, and track any snapshot error."""
         if record_copies(task.record.attempts[-1], status):
             self._outbox.amend(task)
         if status.problem:
@@ -244,22 +248,22 @@ class TaskLifecycle:
             self._copy_problems.pop(key, None)
 
     def copy_problem(self, task: Task) -> str:
-        """Why the directory of a running task is not copied; empty if it is."""
+        """Return why snapshots of a running task are failing, or "" if they are not."""
         return self._copy_problems.get(task.key, "") if task.key is not None else ""
 
     def with_copy_problems(self) -> list[Task]:
-        """The running tasks whose directory cannot be copied at the moment."""
+        """Return the running tasks whose snapshots are currently failing."""
         return [task for key in self._copy_problems if (task := self.task_of_open_attempt(key)) is not None]
 
     def on_ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
-        """The open attempt of a task has ended: decide what follows."""
+        """Record the result of a task's open attempt, then finish, retry or requeue the task."""
         outcome = _OUTCOMES[ended.outcome]
         attempt = task.record.attempts[-1]
         attempt.started_utc = ended.started_utc or attempt.started_utc
         attempt.ended_utc = ended.ended_utc
         attempt.report = ended.report
         if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
-            outcome = _PREEMPTED  # A worker that has restarted meanwhile takes the signal for a failure.
+            outcome = _PREEMPTED  # A worker that restarted in the meantime reports the signal as a failure.
             attempt.reason = attempt.stopped_because
         if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_utc):
             outcome = _EXCEPTION
@@ -269,8 +273,8 @@ class TaskLifecycle:
             duration_s = ended.ended_utc - ended.started_utc if ended.ended_utc > ended.started_utc else 0.0
             self._stats.observe_duration(task.spec.type, duration_s)
             assert task.scheduling_class is not None
-            if not task.record.cancel_wanted:  # Otherwise this is not how long such a task takes.
-                if task.scheduling_class.mean_s is None:  # All workers can now prefetch, and not only this one.
+            if not task.record.cancel_wanted:  # A cancelled run's duration is not representative.
+                if task.scheduling_class.mean_s is None:  # Now every worker can prefetch, not just this one.
                     self.queue.mark_fresh(task.scheduling_class)
                 task.scheduling_class.record_duration(duration_s)
         if outcome is _LOST:
@@ -298,7 +302,7 @@ class TaskLifecycle:
             self._fail_or_defer(task, now_utc)
 
     def lose_attempt(self, task: Task, reason: str, cause: str, now_utc: float) -> None:
-        """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
+        """Close the open attempt as lost, and requeue the task unless `on_lost` or the crash limit forbids it."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_utc = attempt.ended_utc or now_utc
@@ -312,7 +316,7 @@ class TaskLifecycle:
             self._requeue(task, now_utc)
 
     def _fail_or_defer(self, task: Task, now_utc: float) -> None:
-        """Fail a task, or leave that to deferred_failures.py if its command may still run somewhere."""
+        """Fail a task, or defer the failure (see deferred_failures.py) if its command may still be running."""
         if task.spec.type == "command" and any(attempt.may_still_run for attempt in task.record.attempts):
             self._defer(task, now_utc)
         else:
@@ -323,20 +327,22 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def end_deferral(self, task: Task, now_utc: float) -> None:
-        """Fail a deferred task, or retry it if a merge has shown that its attempt was not lost but failed."""
+        """Fail a deferred task, or retry it if a merge showed that its attempt failed rather than being lost."""
         if not (retry.is_failure(task.record.attempts[-1].outcome) and self._schedule_retry(task, now_utc)):
             self._fail(task, now_utc)
 
     def _fail(self, task: Task, now_utc: float) -> None:
-        """Finish a task that gets no further attempt, with the state and the reason that its last attempt implies."""
+        """Finish a task as failed or timed out, depending on its last attempt."""
         has_timed_out = task.record.attempts[-1].outcome is Outcome.TIMEOUT
         self.finish(task, TIMED_OUT if has_timed_out else FAILED, now_utc, _failure_reason(task))
 
-    # -- Attempts that are not the open one ----------------------------------------------------------------------------
+    # -- Foreign, lost and late attempts -------------------------------------------------------------------------------
 
     def adopt_attempt(self, task: Task, key: AttemptKey, worker: int, now_utc: float) -> None:
-        """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
-        us."""
+        """Make `key` the open attempt of a queued task.
+
+        Another leader dispatched the attempt, and its row has not been merged yet.
+        """
         self.queue.remove(task)
         _make_current(task.record, Attempt.of(key, worker, now_utc))
         task.key = key
@@ -344,7 +350,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def supersede(self, task: Task, reason: str, now_utc: float) -> None:
-        """Close the open attempt in favour of one that is about to be reopened. That counts against no limit."""
+        """Close the open attempt in favor of one about to be reopened. This does not count toward any limit."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_utc = now_utc
@@ -353,7 +359,7 @@ class TaskLifecycle:
         self._requeue(task, now_utc)
 
     def reopen(self, task: Task, attempt: Attempt, now_utc: float) -> None:
-        """Make an attempt that was presumed lost the open attempt of a task that has none. See adoption.py."""
+        """Reopen an attempt that was presumed lost. The task must have no open attempt. See adoption.py."""
         if task.state is not QUEUED:
             self._requeue(task, now_utc)
             task.record.due_utc = 0.0
@@ -371,7 +377,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def on_late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
-        """Finish a task, because an attempt that was given up or unknown has succeeded."""
+        """Finish a task because an abandoned or unknown attempt succeeded."""
         attempt = task.record.open_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
@@ -385,14 +391,14 @@ class TaskLifecycle:
         self.finish(task, SUCCEEDED, now_utc)
 
     def record_late_result(self, task: Task, ended: AttemptEnded, worker: int) -> None:
-        """Record the result of an attempt that no longer decides the task's state."""
+        """Record the result of an attempt that no longer determines the task's state."""
         attempts = task.record.attempts
         late = task.attempt(ended.key)
         if late is None:
             late = Attempt.of(ended.key, worker, ended.started_utc)
             attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
         is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
-        is_success = ended.outcome == _OK  # Always recorded, or its output and its files would be deleted.
+        is_success = ended.outcome == _OK  # Always record a success, or its output and files would be deleted.
         if late.outcome is None or (late.outcome is _LOST and (is_success or not is_deciding)):
             _write_result(late, ended)
             successors = attempts[attempts.index(late) + 1 :]
@@ -401,9 +407,9 @@ class TaskLifecycle:
             self._outbox.update(task)
 
     def _schedule_retry(self, task: Task, now_utc: float) -> bool:
-        """Schedule a retry of the last attempt, which has failed. Returns False if the task has no retries left.
+        """Schedule a retry after a failed attempt, or return False if the task may not be retried.
 
-        With an exception, a handler or a service can forbid the retry or choose its delay.
+        A handler or service can raise an exception that forbids the retry or sets its delay.
         """
         failure_count = retry.failures(task.record)
         if failure_count > task.spec.retries:
@@ -423,9 +429,9 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def _close_attempt(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
-        """Give the open attempt its outcome, clear what the task kept for it, and trim old attempts from the record."""
+        """Set the open attempt's outcome, reset per-attempt state, and trim old attempts from the record."""
         attempt.outcome = outcome
-        # The time until a loss is noticed is not run time.
+        # The time taken to detect a loss does not count as run time.
         was_cut_off = outcome is _LOST and task.unreachable_since_utc > 0
         ran_until_utc = task.unreachable_since_utc if was_cut_off else attempt.ended_utc
         if attempt.started_utc and ran_until_utc - attempt.started_utc >= retry.LONG_RUN_S:
@@ -444,12 +450,12 @@ class TaskLifecycle:
         attempts[-1 - REPORTS_KEPT].report = b""
 
     def _requeue(self, task: Task, now_utc: float) -> None:
-        """Make a task ready to run. An array becomes open instead, so that its entries are written."""
+        """Queue a task. An array is opened instead, so that its tasks get materialized."""
         self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_utc)
         self._outbox.update(task)
 
     def finish(self, task: Task, state: TaskState, now_utc: float, reason: str = "", code: ReasonCode = "") -> None:
-        """End a task. It has no open attempt any more."""
+        """Move a task to a terminal state. It must have no open attempt."""
         if state is CANCELLED and task.record.cancelled_by:
             reason = f"cancelled by {task.record.cancelled_by}" + (f"; {reason}" if reason else "")
             code = code or "administrator"
@@ -470,9 +476,9 @@ class TaskLifecycle:
             self.dependency_changes.append(task)
 
     def _mark_notable(self, task: Task, notability: int) -> None:
-        """Raise the notability of a task, which keeps it listed for longer.
+        """Raise a task's retention mark so that it stays listed longer.
 
-        For an entry, its array is marked instead.
+        For an array task, the array is marked instead.
         """
         marked: Task | None = task
         if is_entry(task.id):
@@ -483,16 +489,16 @@ class TaskLifecycle:
             self._outbox.amend(marked)
 
     def tick(self, now_utc: float) -> bool:
-        """Run the timers that are due. Returns whether more are due."""
+        """Run due timers, and return whether more are due."""
         for kind, task_id in self._timers.pop_due(now_utc):
             self._on_due(kind, task_id, now_utc)
         return self._timers.has_due(now_utc)
 
     def _on_due(self, kind: Due, task_id: bytes, now_utc: float) -> None:
-        """Handle a task's timer: queue the task if its time has come, or let it expire if its deadline has passed."""
+        """Handle a task's timer: queue the task at its start time, or expire it at its deadline."""
         task = self.tasks.get(task_id)
         if task is None:
-            return  # The task's start time and deadline came together, and it has just expired.
+            return  # The start time and deadline fired together, and the task just expired.
         if kind is Due.READY:
             task.record.due_utc = 0.0
             self._requeue(task, now_utc)
@@ -501,7 +507,7 @@ class TaskLifecycle:
 
 
 def _failure_reason(task: Task) -> str:
-    """Why a task has failed; empty if the report of its last attempt shows that."""
+    """Return why a task failed, or "" if its last attempt's report already shows why."""
     last = task.record.last_run or task.record.attempts[-1]
     if last.outcome is _PREEMPTED:
         return "its worker stopped while it ran, and on_lost is fail"
@@ -513,13 +519,13 @@ def _failure_reason(task: Task) -> str:
 
 
 def _make_current(record: Record, attempt: Attempt) -> None:
-    """Put an attempt last in the record, in a generation that keeps it there when stale rows are merged."""
+    """Move an attempt to the end of the record, with a generation that keeps it last when stale rows are merged."""
     attempt.generation = max((other.generation + 1 for other in record.attempts), default=0)
     record.attempts = [*(other for other in record.attempts if other is not attempt), attempt]
 
 
 def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
-    """Drop the oldest attempt that this worker has returned, unless it is the last in the list."""
+    """Drop the oldest attempt that `worker` rejected, unless it is the last in the list."""
     for index, attempt in enumerate(attempts[:-1]):
         if attempt.outcome is _RETURNED and attempt.worker == worker:
             del attempts[index]
@@ -529,24 +535,24 @@ def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
 def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     """Record a late result in an attempt that is not the open one."""
     outcome = _OUTCOMES[ended.outcome]
-    # A lost attempt stays lost unless it has succeeded. It was counted as lost, and it probably failed because we
-    # cancelled it. As a failure it would use up a retry.
+    # A lost attempt stays lost unless it succeeded. It was already counted as lost and probably failed only because we
+    # cancelled it. Recording a failure would use up a retry.
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
         attempt.outcome = outcome
-        attempt.reason = ""  # It said why the attempt was given up.
+        attempt.reason = ""  # Clear the reason for abandoning the attempt.
     attempt.started_utc = ended.started_utc or attempt.started_utc
     attempt.ended_utc = ended.ended_utc
     attempt.report = ended.report
 
 
 def _add_late_copy(task: Task, attempt: Attempt) -> None:
-    """Record the copy that the late report of an attempt names, if the task has `resume`."""
+    """Record the snapshot listed in an attempt's late report, if the task uses `resume`."""
     if task.spec.resumes:
         record_copies(attempt, decode_report(attempt.report).copies)
 
 
 def _why_lost(attempt: Attempt) -> str:
-    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+    """Return why a worker reported an attempt as lost: the worker restarted, or an intermediate process died."""
     error = decode_report(attempt.report).error
     if error is None or error.type == WORKER_RESTARTED:
         return "its worker restarted"

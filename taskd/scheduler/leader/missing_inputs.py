@@ -1,7 +1,8 @@
-"""A task whose inputs are missing waits instead of failing, as long as another scheduler may still have them.
+"""Makes a task with missing inputs wait rather than fail while another scheduler may still have them.
 
-A worker only reports that no scheduler that answers has some results or files. The leader knows whether all have been
-heard. Until then the attempt counts as returned, so the status lists it, and it is tried again after growing pauses.
+A worker can only report that no reachable scheduler has the results or files. Only the leader knows whether every
+scheduler was reachable. Until then the attempt counts as rejected, so it shows up in the status and is retried with
+backoff.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ NAMED_MAX = 3
 def judge_missing_inputs(
     task: Task, ended: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
 ) -> AttemptEnded:
-    """The end to record for an attempt that could not start. It changes only if the attempt's inputs were missing.
+    """Return the result to record for an attempt that could not start, adjusted if its inputs were missing.
 
-    The attempt counts as returned if a scheduler is away, or has joined since it was handed out. Otherwise it fails.
+    The attempt counts as rejected if a scheduler is offline or joined after the dispatch. Otherwise it fails.
     """
     report = decode_report(ended.report)
     if report.error is None or report.error.type != INPUTS_MISSING:
         return ended
     message = report.error.message
     attempt = task.record.attempts[-1]
-    # Even with a shared database, each scheduler has files of its own.
+    # Even with a shared database, each scheduler has its own files.
     away = context.common.nodes.recently_seen(context.utc(now), but=(context.term.node_id, *standbys.in_sync))
     if away:
         names = short_list([row.name for row in away], NAMED_MAX)

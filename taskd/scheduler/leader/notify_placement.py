@@ -1,4 +1,4 @@
-"""Places `notify` tasks. They take no slot, so that a message does not wait behind long tasks."""
+"""Places `notify` tasks. They use no slot, so a notification never waits behind long tasks."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.avoidance import avoided_by
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-NO_ROOM: Cap = ("worker", "notify")  # Stops `notify` tasks while no worker that could run them has room.
+NO_ROOM: Cap = ("worker", "notify")  # blocks `notify` tasks while all eligible workers are full
 
 
 def place_notifications(
     queue: ReadyQueue, registry: WorkerRegistry, now_utc: float
 ) -> Iterator[tuple[Task, KnownWorker]]:
-    """Yield `notify` tasks with their workers. Afterwards their class queues are empty or parked, so the round of
-    placement for other tasks never sees them."""
+    """Assign `notify` tasks and yield each with its worker.
+
+    Afterward their class queues are empty or parked, so the main placement round never sees them.
+    """
     queue.unpark([NO_ROOM])
     class_queues = [class_queue for class_queue in queue.fresh if class_queue.scheduling_class.is_notify]
-    while class_queues:  # Owners take turns, with one task each.
+    while class_queues:  # Round-robin across owners, one task each.
         for class_queue in class_queues:
             if placed := _place_first(class_queue, queue, registry, now_utc):
                 yield placed
@@ -31,7 +33,7 @@ def place_notifications(
 def _place_first(
     class_queue: ClassQueue, queue: ReadyQueue, registry: WorkerRegistry, now_utc: float
 ) -> tuple[Task, KnownWorker] | None:
-    """Give the first task to a worker, or park the class queue."""
+    """Assign the class queue's first task to a worker, or park the class queue."""
     scheduling_class = class_queue.scheduling_class
     if cap := registry.policy.stopped_by(scheduling_class):
         queue.park(class_queue, cap)

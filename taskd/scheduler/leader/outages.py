@@ -1,20 +1,20 @@
-"""Tracks which workers one network outage has disconnected, because they are likely to return together.
+"""Finds workers that were disconnected by the same network outage and are likely to reconnect together.
 
-Placement waits briefly for them. Otherwise the first to return would start duplicates of the others' commands, which
-could fail their tasks, or would start tasks that take their places in limits.
+Placement briefly waits for them. Otherwise the first to reconnect would start duplicates of the others' commands, which
+could fail those tasks, or start new tasks that use up their limits.
 """
 
 from __future__ import annotations
 
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-OUTAGE_SPREAD_S = 5.0  # One outage drops and restores its connections within this time: a redial takes up to 4 s.
+OUTAGE_SPREAD_S = 5.0  # an outage drops and restores connections within this window (a redial takes up to 4 s)
 
 
 def take_expected_with(returned: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
-    """The absent workers with lost commands that were disconnected together with this one.
+    """Return the workers with lost commands that disconnected at about the same time as `reconnected`.
 
-    Each is returned only once, so a dead machine delays placement only once.
+    Each worker is returned only once, so a dead machine delays placement only once.
     """
     expected = []
     for worker in registry:

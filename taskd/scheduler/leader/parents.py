@@ -1,7 +1,7 @@
-"""Tasks that submit tasks. Such a parent may hold its slot until its children have ended.
+"""Tracks parent tasks, which submit child tasks and may hold their slot until the children finish.
 
-A client names the parent in each task, and the leader cannot verify that claim. A deadlock is only reported between
-tasks of one owner, so that a user cannot hide or invent the deadlock of another user.
+The client specifies each task's parent, and the leader cannot verify it. Deadlocks are therefore only reported among
+one owner's tasks, so that a user cannot hide or fake another user's deadlock.
 """
 
 from __future__ import annotations
@@ -11,19 +11,21 @@ from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker
 
-ANCESTORS_MAX = 16  # The most ancestors that are followed. Clients choose ids, so false claims can form a cycle.
+ANCESTORS_MAX = 16  # maximum depth to follow; clients choose IDs, so bogus parent links can form a cycle
 
 
 class Parents:
-    """Queries on the leader's unfinished tasks. This class has no state of its own."""
+    """Stateless parent/child queries over the leader's unfinished tasks."""
 
     def __init__(self, task_cache: TaskCache) -> None:
         self._tasks = task_cache.tasks
         self._children = task_cache.counts.children
 
     def ancestors(self, task: Task) -> list[Task]:
-        """The parent of this task, its grandparent and so on, up to the first ancestor that is not running. Ancestors
-        may have any owner."""
+        """Return the task's ancestors, nearest first, stopping at the first that is not running.
+
+        Ancestors may have any owner.
+        """
         ancestors: list[Task] = []
         parent = self._tasks.get(task.spec.parent)
         while parent is not None and parent.key is not None and len(ancestors) < ANCESTORS_MAX:
@@ -32,7 +34,7 @@ class Parents:
         return ancestors
 
     def running_on(self, worker: KnownWorker) -> list[Task]:
-        """The tasks that run on this worker and have unfinished children of the same owner."""
+        """Return the tasks running on this worker that have unfinished children with the same owner."""
         if not self._children:
             return []
         running = (task for task in worker.assigned.values() if task.state is RUNNING)

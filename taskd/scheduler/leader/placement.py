@@ -1,34 +1,34 @@
-"""Which task goes next, and which worker gets it.
+"""Task placement: chooses the next task to run and the worker to run it on.
 
-**The next task** is chosen by these criteria, in this order (`_Turn`):
+**The next task** is chosen by these criteria, in order (`_RoundItem`):
 
-1. The highest priority of its queue.
-2. The owner with the smallest share. A share is the largest fraction of any one resource, or of the slots, that the
-   owner's open attempts use. This is dominant resource fairness (Ghodsi et al., NSDI 2011); see policy.py. Shares are
-   counted again after each task, and only with `fair_share`.
-3. The highest priority of the task itself.
-4. The oldest task.
+1. Highest queue priority.
+2. Smallest owner share, if `fair_share` is on. A share is the largest fraction of any one resource, or of the slots,
+   used by the owner's open attempts. This is dominant resource fairness (Ghodsi et al., NSDI 2011); see policy.py.
+   Shares are recomputed after each placement.
+3. Highest task priority.
+4. Oldest task.
 
-A task that cannot go anywhere is skipped, and so is a task whose queue or limit is full. This is backfilling, as in
-Slurm. A large task would starve that way, so it reserves a worker (reservation.py).
+A task is skipped if it fits nowhere or its queue or limit is full. This is backfilling, as in Slurm. To avoid
+starvation, a large task reserves a worker (reservation.py).
 
-**Its worker** must offer the task's type, meet its constraints, and have enough resources. No placement rule may forbid
-it: `PlacementRules.rule_against` knows them all. The choice among the remaining workers is (`_Candidate`):
+**The worker** must offer the task's type, meet its constraints, have enough resources, and pass all placement rules
+(`PlacementRules.rule_against`). The remaining workers are ranked as follows (`_Candidate`):
 
-1. A worker that can start the task at once. Workers with GPUs come last among these, unless the task needs GPUs.
-2. The lowest load, counted with the new task. A load is the largest used fraction of the slots, of a resource that
-   the task needs, or of its service's capacity. This is the "least connections" of load balancers, weighted by size.
+1. Workers that can start the task immediately. Among these, GPU workers come last unless the task needs GPUs.
+2. Lowest load, including the new task. Load is the highest utilization among the slots, the resources that the task
+   needs, and its service's capacity. This is weighted least-connections load balancing.
 3. For calls, the least recently used worker. Commands skip this, so that a rerun finds its cached environment.
-4. The lowest node id.
+4. Lowest node ID.
 
-At a load above 1, the task would have to wait at the worker. Only short tasks may do that (prefetch.py). All others
-stay in the queue until a worker has room.
+At a load above 1, the task would be queued on the worker. Only short tasks are allowed to do that (prefetch.py); all
+others stay in the leader's queue until a worker has capacity.
 
-**The cost** of a round does not grow with the length of the queue. Tasks that fit the same workers form a class queue,
-of which only the first task is looked at. A class queue that has found no room is "stuck", and from then on tries only
-the workers that have gained capacity. All other class queues are "fresh" (tasks/ready_queue.py).
+**The cost** of a round is independent of the queue length. Tasks that fit the same workers form a class queue, and only
+its first task is examined. A class queue that found no capacity is "stuck" and from then on only tries workers that
+have gained capacity. All other class queues are "fresh" (tasks/ready_queue.py).
 
-To *park* a class queue is to skip it until the queue or limit that stops it (its *cap*) has room again.
+A *parked* class queue is skipped until the queue or limit that blocks it has capacity again.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.prefetch import may_prefetch
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry, load_max
 
-FULL = 1.0  # The load of a worker that has no more room, and at which no task waits.
+FULL = 1.0  # load of a worker that is exactly full, with no tasks queued on it
 NO_LOAD_ALLOWED = -1.0
 
 
 def place(
     queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules, prefetch_s: float, prefetch_max: int
 ) -> Iterator[tuple[Task, KnownWorker]]:
-    """Take tasks from the queue and yield each with its worker, already counted there, until nothing more fits."""
+    """Dequeue and assign tasks until nothing more fits, yielding each task with its worker."""
     registry.count_totals()
     queue.unpark(registry.policy.take_freed())
     _unpark_for_new_offers(queue, registry)
@@ -67,29 +67,31 @@ def place(
         yield from place_exec_tasks(queue, registry, rules)
     grown = [worker for worker in registry.take_with_new_capacity() if worker.may_take]
     if grown:
-        queue.prefetch_load_max = inf  # All class queues are asked again.
+        queue.prefetch_load_max = inf  # Reconsider all class queues.
     if queue.fresh or (queue.stuck and grown):
         yield from _Round(queue, registry, grown, rules, prefetch_s, prefetch_max).run()
 
 
 class _Turn(Struct, order=True):
-    """The place of a class queue in a round. The smallest goes first. The first three fields decide, because no two
-    tasks have the same rank."""
+    """A class queue's entry in the heap of a placement round. The smallest goes first.
+
+    Only the first three fields affect ordering, because task ranks are unique.
+    """
 
     minus_queue_priority: int
     owner_share: float
     rank: Rank  # of its first task: by priority, then by age
     class_queue: ClassQueue
-    load_limit: float  # the load up to which a worker may get its tasks
+    load_limit: float  # maximum load at which a worker may get its tasks
     group: _Group  # the workers to try
-    candidates: list[_Candidate] | None = None  # a heap; None before its first turn
-    needs_free_slot: bool = False  # Its first task was not allowed to wait at a busy worker.
+    candidates: list[_Candidate] | None = None  # a heap; None until the item is first visited
+    needs_free_slot: bool = False  # its first task may not be prefetched to a busy worker
 
 
 class _Candidate(Struct, order=True):
-    """A worker that could run the tasks of a class queue. The smallest is the best."""
+    """A worker that could run a class queue's tasks. The best candidate sorts first."""
 
-    is_busy: bool  # The task would wait at the worker.
+    is_busy: bool  # the task would be queued on the worker
     wastes_gpus: bool
     load: float  # with one more task
     last_placement: int
@@ -98,7 +100,7 @@ class _Candidate(Struct, order=True):
 
     @classmethod
     def of(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
-        """Rate a worker for a task of this class. `load` is the worker's load with that task."""
+        """Rank a worker for a task of this class. `load` is the worker's load including that task."""
         is_busy = load > FULL
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
         last_placement = scheduling_class.last_placements.get(worker.node_id, 0)
@@ -106,7 +108,7 @@ class _Candidate(Struct, order=True):
 
 
 class _Round:
-    """One round of placement. Class queues take turns in a heap, and leave it when they are empty or find no room."""
+    """One placement round. Class queues stay in a heap until they are empty or find no capacity."""
 
     def __init__(
         self,
@@ -117,7 +119,7 @@ class _Round:
         prefetch_s: float,
         prefetch_max: int,
     ) -> None:
-        """`grown` are the workers that have gained capacity since the last round."""
+        """`with_new_capacity` lists the workers that gained capacity since the last round."""
         self._queue = queue
         self._registry = registry
         self._policy = registry.policy
@@ -126,8 +128,8 @@ class _Round:
         self._prefetch_max = prefetch_max
         self._with_new_capacity = _Group(grown)
         self._all_workers = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
-        # Stuck class queues take part if a worker has gained capacity. They also do if a fresh one may reserve a
-        # worker, because it must not reserve one for which an earlier class queue waits.
+        # Include stuck class queues if a worker gained capacity, or if a fresh class queue may reserve a worker: it
+        # must not reserve one that an earlier class queue is waiting for.
         may_reserve = any(class_queue.scheduling_class.needs for class_queue in queue.fresh)
         groups = (
             dict.fromkeys(queue.stuck, self._with_new_capacity)
@@ -140,16 +142,16 @@ class _Round:
         self._turns = [self._turn_of(class_queue, group) for class_queue, group in groups.items()]
         heapify(self._turns)
         self._highest_limit = max((turn.load_limit for turn in self._turns), default=0.0)
-        # The workers that had free slots when `prefetch_load_max` last fell. No skipped task waits for those slots.
+        # Workers that had free slots when `prefetch_load_max` last dropped. No skipped task is waiting for them.
         self._unclaimed = _with_free_slots(self._all_workers.workers)
 
     def run(self) -> Iterator[tuple[Task, KnownWorker]]:
-        """Yield each placed task with its worker. Each iteration takes one step for the class queue that is first."""
+        """Yield each placed task with its worker. Each iteration advances the class queue at the top of the heap."""
         while self._turns:
             turn = self._turns[0]
             scheduling_class = turn.class_queue.scheduling_class
             if (share := self._share_of(scheduling_class)) > turn.owner_share:
-                heapreplace(self._turns, replace(turn, owner_share=share))  # Its owner has got tasks meanwhile.
+                heapreplace(self._turns, replace(turn, owner_share=share))  # The owner's share has grown.
             elif cap := self._policy.stopped_by(scheduling_class):
                 self._park(turn, cap)
             elif turn.candidates is None:
@@ -159,10 +161,10 @@ class _Round:
             elif task := self._try_to_place(turn, best):
                 yield task, best.worker
 
-    # -- The order of tasks --------------------------------------------------------------------------------------------
+    # -- Task order ----------------------------------------------------------------------------------------------------
 
     def _turn_of(self, class_queue: ClassQueue, group: _Group) -> _Turn:
-        """The position of a class queue in this round, by its first task. `group` has the workers to try for it."""
+        """Build a class queue's heap item from its first task. `group` holds the workers to try."""
         rank = class_queue.head()
         assert rank is not None
         priority = self._policy.priority(class_queue.scheduling_class)
@@ -170,24 +172,24 @@ class _Round:
         return _Turn(-priority, share, rank, class_queue, self._load_limit_of(class_queue), group)
 
     def _share_of(self, scheduling_class: SchedulingClass) -> float:
-        """The share of the cluster that this class's owner uses; 0 if no owners compete by fair share in this round."""
+        """Return the cluster share of this class's owner, or 0 if no owners compete for fair share in this round."""
         return self._policy.share(scheduling_class.owner) if self._has_rival_owners else 0.0
 
     def _load_limit_of(self, class_queue: ClassQueue) -> float:
-        """The load up to which a worker may get tasks of this class queue. Above FULL, tasks are prefetched."""
+        """Return the maximum load at which a worker may get this class queue's tasks. Above 1 means prefetching."""
         scheduling_class = class_queue.scheduling_class
         if self._queue.is_kept_back(scheduling_class):
             return NO_LOAD_ALLOWED
         if class_queue.has_estimate or scheduling_class.has_deadline or self._policy.is_capped(scheduling_class):
-            return FULL  # Never prefetched, because a worker knows no estimates, deadlines or limits.
+            return FULL  # Never prefetch: workers are unaware of estimates, deadlines and limits.
         if scheduling_class.runs_once:
-            return FULL  # If its worker is lost, a prefetched task would fail although it has never started.
+            return FULL  # If the worker were lost, a prefetched task would fail without ever starting.
         return load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
 
     def _advance(self, turn: _Turn) -> None:
-        """Reorder the current class queue after its first task has left, or drop it from the round if it is empty.
+        """Reposition the current class queue after its first task was removed, or drop it if it is empty.
 
-        A reservation for that task ends.
+        Any reservation for that task is released.
         """
         self._rules.reservations.release(turn.class_queue)
         rank = turn.class_queue.head()
@@ -203,9 +205,9 @@ class _Round:
         heappop(self._turns)
 
     def _skip(self, turn: _Turn) -> None:
-        """Drop the current class queue from the round, because no worker has room for it.
+        """Drop the current class queue from the round because no worker has capacity for it.
 
-        The queue becomes stuck, and may reserve a worker. Later tasks must not be prefetched to the slots that it waits
+        The queue becomes stuck and may reserve a worker. Later tasks must not be prefetched to the slots it is waiting
         for.
         """
         limit = FULL if turn.needs_free_slot else turn.load_limit
@@ -216,10 +218,10 @@ class _Round:
         self._rules.reservations.on_no_room(turn.class_queue, min(limit, limit_before), turn.group.workers)
         heappop(self._turns)
 
-    # -- The choice of a worker ----------------------------------------------------------------------------------------
+    # -- Worker selection ----------------------------------------------------------------------------------------------
 
     def _begin_turn(self, turn: _Turn) -> None:
-        """The first turn of a class queue: find its candidates, or give it up if there can be none."""
+        """Find a class queue's candidate workers on its first visit, or drop it from the round if there are none."""
         if turn.group.load_at_least() <= turn.load_limit:
             turn.candidates = turn.group.candidates(turn.class_queue.scheduling_class)
             if not turn.candidates and not _has_worker(turn.class_queue, self._registry):
@@ -227,13 +229,13 @@ class _Round:
             return
         self._skip(turn)
         if min(self._with_new_capacity.load_at_least(), self._all_workers.load_at_least()) > self._highest_limit:
-            # No worker has room for anything.
+            # No worker has capacity for any class queue.
             for other in self._turns:
                 self._queue.found_no_room(other.class_queue, other.load_limit)
             self._turns.clear()
 
     def _best_of(self, candidates: list[_Candidate], turn: _Turn) -> _Candidate | None:
-        """The best candidate that has room. Loads in the heap may be out of date, but are never too high."""
+        """Return the best candidate with capacity. Loads in the heap may be stale, but are never too high."""
         scheduling_class = turn.class_queue.scheduling_class
         while candidates:
             best = candidates[0]
@@ -248,8 +250,10 @@ class _Round:
         return None
 
     def _try_to_place(self, turn: _Turn, best: _Candidate) -> Task | None:
-        """Give the first task of a class queue to its best candidate. If that is not allowed, drop the candidate or set
-        the task aside, and return None."""
+        """Assign the class queue's first task to `best` and return it.
+
+        If that is not allowed, drop the candidate or move the task to a side queue, and return None.
+        """
         task = turn.class_queue.first()
         assert task is not None
         assert turn.candidates is not None
@@ -269,7 +273,7 @@ class _Round:
         return self._assign(task, turn, best)
 
     def _assign(self, first: Task, turn: _Turn, best: _Candidate) -> Task:
-        """Hand out the first task of a class queue, or a task of the same sweep whose input the worker already has."""
+        """Assign the class queue's first task, or a task from the same sweep whose input the worker already has."""
         worker = best.worker
         task = self._rules.downloads.take_task_for(first, worker)
         if task is first:
@@ -289,8 +293,10 @@ class _Round:
         return task
 
     def _keeps_slot_from_earlier(self, turn: _Turn, worker: KnownWorker) -> bool:
-        """Whether one more concurrent call would keep a slot from a task whose turn was earlier. Otherwise calls that
-        overlap could hold their slot for ever."""
+        """Whether one more concurrent call would keep a slot from a task that is ahead of it in the order.
+
+        Without this check, overlapping calls could hold their slot forever.
+        """
         is_concurrent_call = worker.parts_of(turn.class_queue.scheduling_class) > 0
         if not is_concurrent_call or worker.slots_taken < worker.offer.slots:
             return False
@@ -301,8 +307,7 @@ class _Round:
         return False
 
     def _set_aside(self, task: Task, turn: _Turn) -> bool:
-        """Move the first task of a class queue to a side queue, if later tasks may use workers that this task may not
-        use. Returns whether the task has moved."""
+        """Move the task to a side queue if tasks behind it can use workers that it cannot. Return whether it moved."""
         restriction = self._rules.restriction_of(task)
         if restriction is None or restriction == turn.class_queue.restriction:
             return False
@@ -310,7 +315,7 @@ class _Round:
         if side_queue is None:
             return False
         self._advance(turn)
-        if len(side_queue) == 1:  # The side queue is new, and takes its turn in this round.
+        if len(side_queue) == 1:  # The side queue is new, so add it to this round.
             self._all_workers = _Group([worker for worker in self._registry if worker.may_take])
             heappush(self._turns, self._turn_of(side_queue, self._all_workers))
         return True
@@ -323,8 +328,11 @@ class _LoadBound(Struct, order=True):
 
 
 class _Group:
-    """Workers that are tried for the same class queues. The lowest load in the group rules out most classes at once, so
-    a thousand classes do not cost a thousand checks of each worker."""
+    """Workers that are tried for the same class queues.
+
+    The group's lowest load rules out most classes in a single check, so a thousand classes do not cost a thousand
+    checks per worker.
+    """
 
     def __init__(self, workers: list[KnownWorker]) -> None:
         self.workers = workers
@@ -332,7 +340,7 @@ class _Group:
         heapify(self._bounds)
 
     def candidates(self, scheduling_class: SchedulingClass) -> list[_Candidate]:
-        """A heap of the workers that could run tasks of this class."""
+        """Return a heap of the workers that could run tasks of this class."""
         candidates = [
             _Candidate.of(worker, scheduling_class, worker.load_with(scheduling_class))
             for worker in self.workers
@@ -342,7 +350,7 @@ class _Group:
         return candidates
 
     def load_at_least(self) -> float:
-        """A lower bound for the load of any of these workers with one more task."""
+        """Return a lower bound on the load of any worker in the group after adding one task."""
         while self._bounds:
             lowest = self._bounds[0]
             load = lowest.worker.load_at_least
@@ -361,8 +369,10 @@ def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
 
 
 def _has_worker(class_queue: ClassQueue, registry: WorkerRegistry) -> bool:
-    """Whether any known worker could run these tasks. True is cached: if it is out of date, the queue is merely not
-    parked."""
+    """Whether any known worker could run this class queue's tasks.
+
+    A true result is cached; if it goes stale, the only effect is that the queue is not parked.
+    """
     class_queue.had_worker = class_queue.had_worker or any(
         worker.could_run(class_queue.scheduling_class) for worker in registry
     )

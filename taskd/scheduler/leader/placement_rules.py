@@ -1,8 +1,9 @@
-"""The rules that keep a task from a worker that has capacity. PlacementRule lists them, and
-`PlacementRules.rule_against` applies them.
+"""Rules that exclude a task from a worker that otherwise has capacity.
 
-Placement asks once for each scheduling class, but these rules differ between tasks of one scheduling class. So a task
-that a rule stops moves to a side queue (tasks/ready_queue.py), where it does not hold up the tasks behind it.
+`PlacementRule` lists them and `PlacementRules.blocking_rule` applies them.
+
+Placement checks only the first task of each scheduling class, but these rules differ between tasks of the same class. A
+blocked task therefore moves to a side queue (tasks/ready_queue.py) to avoid head-of-line blocking.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ REBOOT_S_MAX = 600.0  # A server can take several minutes to boot.
 
 
 class PlacementRule(Enum):
-    """A rule that keeps a task from a worker. The values are the reasons that `explain` reports."""
+    """A rule that excludes a task from a worker. The values are the reasons that `explain` reports."""
 
-    STATE = "StateElsewhere"  # Another worker alone has the newest state of this task with `resume`.
-    AVOIDANCE = "FailedThere"  # This task has just gone wrong there (avoidance.py).
+    STATE = "StateElsewhere"  # Only another worker has the latest state of this `resume` task.
+    AVOIDANCE = "FailedThere"  # The task recently failed on this worker (avoidance.py).
     FAILURES = "WorkerExcluded"  # The worker is ejected from the task's group (breakers.py).
     BACKOFF = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
-    MISS = "NoProgram"  # The worker lacks the task's program (returns.py).
-    MEMORY = "Memory"  # The memory that the task is expected to need is not free (memory_needs.py).
-    DELIVERIES = "Deliveries"  # Too many results of its owner have not left the worker yet.
-    RESERVATION = "WorkerReserved"  # The worker is being emptied for a larger task (reservation.py).
+    MISS = "NoProgram"  # The worker is missing the task's program (returns.py).
+    MEMORY = "Memory"  # The task's expected memory is not available (memory_needs.py).
+    DELIVERIES = "Deliveries"  # The worker has too many pending result uploads for this owner.
+    RESERVATION = "WorkerReserved"  # The worker is reserved for a larger task (reservation.py).
 
 
 class PlacementRules:
-    """The state of the rules during one term."""
+    """Placement rule state for one term."""
 
     def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
         self._queue = task_cache.queue
@@ -57,14 +58,16 @@ class PlacementRules:
         self.memory = MemoryNeeds(registry, task_cache.array_counts)
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred_workers)
         self.downloads = DownloadsAhead(task_cache)
-        self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
-        self._to_recall: dict[tuple[int, GroupKey], None] = {}  # node id and group; ordered, for determinism
+        self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity where a rule blocked a task
+        self._to_recall: dict[tuple[int, GroupKey], None] = {}  # (node ID, group); ordered for determinism
         self.now_utc = 0.0  # the time of the last round or tick
         self._now = -inf  # the time of the last tick; monotonic
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
-        """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
-        class."""
+        """Return the rule that excludes this task from this worker, if any.
+
+        `load_limit` is the `load_max` of the task's scheduling class.
+        """
         if rule := self._barred_workers(task, (worker,)).get(worker.node_id):
             return rule
         if not self.memory.fits(task, worker) and not self._has_only_parents(task, worker):
@@ -74,8 +77,10 @@ class PlacementRules:
         return None
 
     def _barred_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
-        """Which of these workers would not get the task even if they were empty, and why, by node id. The result may
-        name other workers too."""
+        """Return the workers that would not get the task even if idle, as a map from node ID to rule.
+
+        The result may include workers that are not in `workers`.
+        """
         if (awaited := self.awaited_by(task)) is not None:
             barred = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
         else:
@@ -92,10 +97,10 @@ class PlacementRules:
         return barred
 
     def awaited_by(self, task: Task) -> KnownWorker | None:
-        """The worker whose directory a task with `resume` waits for, if there is one and it could run the task.
+        """Return the worker whose directory a `resume` task is waiting for, if that worker could run the task.
 
-        A worker with the only state is awaited for REBOOT_S_MAX after it has gone offline. A fallback only prefers the
-        worker with the state that it abandons, because that worker then protects the displaced directory.
+        A worker with the only copy of the state is awaited for REBOOT_S_MAX after it goes offline. A fallback merely
+        prefers the worker holding the state being abandoned, because that worker then protects the displaced directory.
         """
         if not task.spec.resumes:
             return None
@@ -105,7 +110,7 @@ class PlacementRules:
         worker = self._registry.get(node_id) if node_id else None
         if worker is None or (state.fallback is not None and not worker.may_take):
             return None
-        # A worker that is stopping, or has not registered in this term, offers no types. What it can run is unknown.
+        # A worker that is stopping or has not registered this term offers no types, so its abilities are unknown.
         if worker.offer.types and not worker.could_run_later(task.scheduling_class):
             return None
         if not worker.is_connected:
@@ -113,10 +118,10 @@ class PlacementRules:
         return None if node_id in self.memory.too_small_workers(task, {}) else worker
 
     def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
-        """The workers that this task should keep away from if it has a choice, each with the rule, by node id.
+        """Return the workers that this task should avoid if it has a choice, as a map from node ID to rule.
 
-        The rules are, strongest first: the worker lacks the program, it is ejected, or the task has just failed
-        there. Each applies only if it leaves the task some worker to wait for, however busy that worker is.
+        From strongest to weakest: the worker is missing the program, is ejected, or recently failed this task. Each
+        rule applies only if it leaves the task some worker to wait for, however busy.
         """
         barred: dict[int, PlacementRule] = {}
         lacking = self.returns.missed_by(task)
@@ -131,10 +136,10 @@ class PlacementRules:
         return barred
 
     def _is_peer(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether the circuit breaker compares other workers with this one, which is available and could run the task.
+        """Whether the circuit breaker may use this worker (available and able to run the task) for comparison.
 
-        Calls never wait for a worker that is full of other work. A sweep does, because a delay is better than losing
-        it to a broken worker.
+        Calls never wait for a worker that is busy with other work. A sweep does, because a delay is better than losing
+        the sweep to a broken worker.
         """
         assert task.scheduling_class is not None
         if worker.node_id in self.returns.missed_by(task) or worker.node_id in self.backoff.paused(task):
@@ -145,9 +150,9 @@ class PlacementRules:
         return not is_reserved and worker.could_start(task.scheduling_class) and self.memory.fits(task, worker)
 
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether a running task has submitted this task, and only such parent tasks use memory on this worker.
+        """Whether this task has a running parent, and only parent tasks use memory on this worker.
 
-        The task may then start although memory is short, because the parents may be waiting for their children.
+        If so, the task may start even when memory is low, because the parents may be waiting for their children.
         """
         ancestors = self.parents.ancestors(task)
         if not ancestors:
@@ -164,7 +169,7 @@ class PlacementRules:
     # -- Side queues ---------------------------------------------------------------------------------------------------
 
     def restriction_of(self, task: Task) -> Restriction | None:
-        """What makes the rules treat this task differently from the rest of its scheduling class, if anything."""
+        """Return the restriction that distinguishes this task from the rest of its scheduling class, if any."""
         estimate = self.memory.estimate(task)
         key = group_of(task.id, task.spec)
         shares_class = task.spec.entry is not None or task.spec.type == "python"  # with other groups
@@ -177,7 +182,7 @@ class PlacementRules:
         return Restriction(group, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
     def _history_of(self, task: Task) -> History | None:
-        """The workers that a task avoids or waits for because of its own earlier attempts; None if there are none."""
+        """Return the workers that a task avoids or waits for because of its earlier attempts, or None."""
         if (awaited := self.awaited_by(task)) is not None:
             return History(frozenset(), paused=self.backoff.paused(task), awaited=awaited.node_id)
         if not task.record.attempts:
@@ -187,7 +192,7 @@ class PlacementRules:
             return History(avoided) if avoided else None
         return History(avoided, self.returns.missed_by(task), self.backoff.paused(task))
 
-    # -- When rules change ---------------------------------------------------------------------------------------------
+    # -- State updates -------------------------------------------------------------------------------------------------
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
         """Record a placement, which may be a probe."""
@@ -221,10 +226,9 @@ class PlacementRules:
                 yield worker, [it for it in worker.not_begun if group_of(it.id, it.spec) == key and not it.is_recalled]
 
     def review(self, now_utc: float) -> None:
-        """End outdated reservations. If a reservation or a breaker has changed, let placement retry the workers kept
-        free.
+        """Release outdated reservations, and retry blocked workers if a reservation, breaker or backoff changed.
 
-        Called before and after each round of placement.
+        Called before and after each placement round.
         """
         self.now_utc = now_utc
         self.reservations.release_outdated()
@@ -235,7 +239,7 @@ class PlacementRules:
             self._offer_again()
 
     def tick(self, now: float, now_utc: float) -> None:
-        """Review the rules once a second, because rules also end with time, or when another worker leaves."""
+        """Reevaluate the rules. Called once a second, because rules also lapse with time or when a worker leaves."""
         self.now_utc = now_utc
         self._now = now
         self.breakers.tick(now)
@@ -253,6 +257,6 @@ class PlacementRules:
         self._offer_again()
 
     def _offer_again(self) -> None:
-        """Let the next round of placement try again the workers from which a rule has kept a task away."""
+        """Make the next placement round retry the workers where a rule blocked a task."""
         self._registry.with_new_capacity.update(self.kept_free)
         self.kept_free.clear()

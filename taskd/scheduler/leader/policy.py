@@ -1,10 +1,10 @@
-"""Which tasks go next: the settings of queues, limits that tasks name, and a fair share for each owner.
+"""Scheduling policy: queue settings, named limits, and per-owner fair share.
 
-Usage is never stored. It follows from the open attempts: `count_attempt` runs when a worker gets an attempt and when
-the attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
+Usage is never stored. It is derived from the open attempts: `count_attempt` runs when an attempt is assigned and when
+it finishes. The numbers are therefore correct immediately after a failover and during a merge.
 
-A *cap* is anything that can stop tasks although workers have room: a queue's settings, a named limit, or `user_max`,
-the most that one user may hold of a resource.
+A *limit* (`Cap`) is anything that can block tasks even though workers have capacity: a queue's settings, a named limit,
+or `user_max`, the per-user maximum of a resource.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ NORMAL = QueueSettings()
 
 
 class SchedulingPolicy:
-    """What open attempts use, and which tasks may start next to them."""
+    """Tracks the usage of open attempts, and decides which tasks may start alongside them."""
 
     def __init__(self) -> None:
-        self.is_fair = True  # whether the owner who uses least goes first
-        self.user_max: dict[str, int] = {}  # by resource, in thousandths
+        self.is_fair = True  # whether the owner with the lowest usage goes first
+        self.user_max: dict[str, int] = {}  # by resource, in milli-units
         self._has_preemption = False
-        self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # the open attempts, by owner
+        self._open_attempts: dict[str, Counter[SchedulingClass]] = {}  # by owner
         self.queues: dict[str, QueueSettings] = {}
         self._queues_changed_utc: dict[str, float] = {}
         self.rates = RateLimits()
@@ -40,9 +40,9 @@ class SchedulingPolicy:
         # Changes that `_apply_pending_counts` has not applied yet.
         self._pending_counts: dict[SchedulingClass, int] = {}
         self._released_classes: dict[SchedulingClass, None] = {}
-        # The resources that all workers offer together; empty if they must be counted again.
+        # Total resources offered by all workers; empty if a recount is needed.
         self.totals: dict[str, int] = {}
-        self.worker_count = 0  # the connected workers, when the totals were last counted
+        self.worker_count = 0  # connected workers as of the last recount
         self._usage_by_owner: dict[str, Counter[str]] = {}
         self._exclusive_attempts = Counter[str]()  # the open attempts of exclusive tasks, by owner
 
@@ -60,17 +60,20 @@ class SchedulingPolicy:
             self._queues_changed_utc[row.name] = row.changed_s
         self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
 
-    # -- What is in use ------------------------------------------------------------------------------------------------
+    # -- Usage ---------------------------------------------------------------------------------------------------------
 
     def count_attempt(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Count an attempt that a worker got (`sign` 1), or that has left its worker (-1)."""
-        # Every task passes here twice, so the sums are updated later, when they are read.
+        """Count an attempt that was assigned to a worker (`sign` 1) or released from it (-1)."""
+        # Hot path (twice per task), so the sums are updated lazily.
         self._pending_counts[scheduling_class] = self._pending_counts.get(scheduling_class, 0) + sign
         if sign < 0:
             self._released_classes[scheduling_class] = None
 
     def count_delivery(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """As `count`, for an attempt that only delivers its files. It holds its queue and limits, and no resources."""
+        """Like `count_attempt`, for an attempt that is only uploading results.
+
+        It counts toward its queue and limits, but uses no resources.
+        """
         self._count_caps(scheduling_class, sign)
         self._released_classes[scheduling_class] = None
 
@@ -82,7 +85,7 @@ class SchedulingPolicy:
                 del self._in_use[cap]
 
     def take_freed(self) -> set[Cap]:
-        """The queues and limits that have lost an open attempt since the last call of this method."""
+        """Return the queues and limits that released an attempt since the last call."""
         freed = {cap for scheduling_class in self._released_classes for cap in scheduling_class.caps}
         if self.user_max:
             freed.update(("user", scheduling_class.owner) for scheduling_class in self._released_classes)
@@ -91,12 +94,12 @@ class SchedulingPolicy:
 
     @property
     def in_use(self) -> Counter[Cap]:
-        """How many attempts are open, of each queue and limit."""
+        """The number of open attempts per queue and limit."""
         self._apply_pending_counts()
         return self._in_use
 
     def _apply_pending_counts(self) -> None:
-        """Apply the changes that `count` has collected to the usage of each cap and each owner."""
+        """Apply the changes buffered by `count_attempt` to the per-limit and per-owner usage."""
         if not self._pending_counts:
             return
         uncounted = self._pending_counts
@@ -118,18 +121,20 @@ class SchedulingPolicy:
 
     @property
     def by_owner(self) -> dict[str, Counter[str]]:
-        """What the open attempts of each owner take: slots, and resources."""
+        """The slots and resources used by each owner's open attempts."""
         self._apply_pending_counts()
         return self._usage_by_owner
 
     def share(self, owner: str) -> float:
-        """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use.
-        Dominant resource fairness calls this the dominant share."""
+        """Return the owner's dominant share: the largest fraction it uses of any resource, the slots or the workers."""
         used = self.by_owner.get(owner)
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
-        """As `share`, if so many more attempts of these classes were open. Classes of other owners are ignored."""
+        """Return what `share` would be with `changes` added to the open attempt counts.
+
+        Classes of other owners are ignored.
+        """
         used = Counter(self.by_owner.get(owner))
         whole_workers = self._exclusive_attempts[owner]
         for scheduling_class, count in changes.items():
@@ -140,30 +145,28 @@ class SchedulingPolicy:
         return self._dominant_share(used, whole_workers)
 
     def _dominant_share(self, used: Counter[str], whole_workers: int) -> float:
-        """The largest fraction of the cluster that this usage takes: of any resource, or of the workers held
-        exclusively."""
+        """Return the largest fraction of the cluster in use: of any resource, or of workers held exclusively."""
         share = max((used[name] / total for name, total in self.totals.items() if total), default=0.0)
         return max(share, whole_workers / self.worker_count) if whole_workers and self.worker_count else share
 
-    # -- What may start ------------------------------------------------------------------------------------------------
+    # -- Limits and priorities -----------------------------------------------------------------------------------------
 
     def is_capped(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether a queue or limit may stop these tasks. They are never prefetched, so each counted attempt runs."""
+        """Whether a queue or limit may block this class. Such tasks are never prefetched, so counted attempts run."""
         if self.user_max and self.counts_for_user(scheduling_class):
             return True
         return bool(scheduling_class.limits) or self.queues.get(scheduling_class.queue, NORMAL).may_stop_tasks
 
     def counts_for_user(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether these tasks count towards `user_max`."""
         return any(self._amount_for_user_max(scheduling_class, name) for name in self.user_max)
 
     def share_a_cap(self, one: SchedulingClass, other: SchedulingClass) -> bool:
-        """Whether the start of a task of one class may stop the other class."""
+        """Whether starting a task of one class may block the other class."""
         are_related = one.owner == other.owner or not set(one.caps).isdisjoint(other.caps)
         return are_related and self.is_capped(one) and self.is_capped(other)
 
     def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
-        """The queue or limit that stops tasks of this class now, if any."""
+        """Return the queue or limit that currently blocks tasks of this class, if any."""
         if not (scheduling_class.limits or self.queues or self.user_max):
             return None
         settings = self.queues.get(scheduling_class.queue, NORMAL)
@@ -195,7 +198,7 @@ class SchedulingPolicy:
         return self.in_use["queue", queue] >= max_concurrent
 
     def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
-        """The resource of which its owner would hold too much with one more such task; empty if there is none."""
+        """Return the resource whose `user_max` the owner would exceed with one more task of this class, or ""."""
         self._apply_pending_counts()
         held = () if even_alone else self._open_attempts.get(scheduling_class.owner, Counter()).items()
         for name, most in self.user_max.items():
@@ -205,24 +208,24 @@ class SchedulingPolicy:
         return ""
 
     def is_too_large(self, scheduling_class: SchedulingClass, capacity: Mapping[str, int]) -> bool:
-        """Whether an exclusive task would take more than `user_max` allows on a worker of this size."""
+        """Whether an exclusive task would exceed `user_max` on a worker with this capacity."""
         if scheduling_class.may_give_way and self._has_preemption:
-            return False  # A task that can be preempted is exempt from `user_max`.
+            return False  # Preemptible tasks are exempt from `user_max`.
         return any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
 
     def check_user_max(self, spec: TaskSpec) -> None:
-        """Raises InvalidRequest for a task that could never start."""
+        """Raise InvalidRequest if the task alone exceeds `user_max`, and so could never start."""
         if name := self.beyond_user_max(SchedulingClass(spec), even_alone=True):
             raise InvalidRequest(f"the task asks for too much: {self.user_max_text(name)}")
 
     def user_max_text(self, name: str) -> str:
-        """The setting for this resource, in words."""
+        """Return a human-readable description of the `user_max` setting for a resource."""
         most = self.user_max[name] // THOUSANDTHS_PER_UNIT
         exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
         return f"one user may hold at most {most} {name} (user_max){exception}"
 
     def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:
-        """How much of a resource counts towards `user_max` for such a task."""
+        """Return how much of resource `name` one task of this class counts toward `user_max`."""
         if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
             return 0
         amounts = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}
@@ -232,11 +235,11 @@ class SchedulingPolicy:
         return amount
 
     def priority(self, scheduling_class: SchedulingClass) -> int:
-        """The priority of the queue of this class."""
+        """Return the priority of this class's queue."""
         return self.queues.get(scheduling_class.queue, NORMAL).priority
 
     def has_higher_priority(self, task: Task, other: Task) -> bool:
-        """Whether a task goes before another, whatever their ages and the shares of their owners are."""
+        """Whether `task` is scheduled before `other`, regardless of their ages and their owners' shares."""
         spec = task.spec
         if spec.queue != other.spec.queue:
             lead = self.queues.get(spec.queue, NORMAL).priority - self.queues.get(other.spec.queue, NORMAL).priority

@@ -1,9 +1,9 @@
-"""Tasks that can resume give way: to an owner who has less, and when their worker's hours end (decision 0062).
+"""Preempts resumable tasks for an owner with a smaller share, or when a worker's hours end (decision 0062).
 
-The decision to stop an attempt is in its row, so the next leader carries it out too. Times are UTC seconds.
+The decision to preempt an attempt is stored in its row, so the next leader also carries it out. Times are UTC seconds.
 
-To *give way* is to be stopped and queued again. The tasks that are stopped for a waiting task are its *victims*. Their
-worker gets a *pinned* reservation, so that the freed room goes to that task.
+The tasks preempted for a waiting task are its *victims*. Their worker gets a *pinned* reservation, so that the freed
+capacity goes to that task.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-SEARCHED_TASKS_MAX = 256  # A search ends with the worker that reaches this number, and the next begins elsewhere.
+SEARCHED_TASKS_MAX = 256  # a search stops after the worker that reaches this count; the next starts elsewhere
 
 
 class Preemption:
-    """Chooses the attempts to stop, and tells their workers."""
+    """Chooses the attempts to preempt and notifies their workers."""
 
     def __init__(
         self, context: LeaderContext, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules
@@ -40,12 +40,12 @@ class Preemption:
         self._rules = rules
         self._stopping: list[Task] = []
         self._stops_sent: set[AttemptKey] = set()
-        # A search takes milliseconds, so a tick makes only one. Owners take turns, and so do their class queues.
+        # A search takes milliseconds, so each tick runs only one, round-robin by owner and then by class queue.
         self._search_count = 0
         self._last_search: dict[str | ClassQueue, int] = {}
 
     def tick(self, now_utc: float) -> None:
-        """Stop the tasks that have to give way. Called once a second, while the leader hands out tasks."""
+        """Preempt tasks as needed. Called once a second while the leader is dispatching."""
         resuming = self._resuming_tasks()
         self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
         self._rules.reservations.unpin_idle()
@@ -60,7 +60,7 @@ class Preemption:
         self._send_stops()
 
     def _resuming_tasks(self) -> dict[KnownWorker, list[Task]]:
-        """The tasks that hold a slot and could resume after a stop, for each connected worker that has any."""
+        """Return the resumable tasks that hold a slot, grouped by connected worker."""
         resuming = {}
         for worker in self._registry:
             if not worker.is_connected:
@@ -71,15 +71,14 @@ class Preemption:
         return resuming
 
     def on_registered(self, worker: KnownWorker) -> None:
-        """Have the stop requests for this worker sent again, because they may have been lost with its last
-        connection."""
+        """Arrange to resend this worker's preemption requests, which may have been lost with its last connection."""
         self._stops_sent.difference_update(task.key for task in worker.assigned.values())
 
     def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
-        """Explain why the running tasks `holders` do not give way to this task: preemption is off, or they are too
-        young.
+        """Explain why the running `holders` are not preempted for this task: preemption is off or they are still
+        exempt.
 
-        Empty if neither is the reason. Whether they would free enough is not checked.
+        Returns "" if neither applies. Does not check whether they would free enough capacity.
         """
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
@@ -94,21 +93,22 @@ class Preemption:
         return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
 
     def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
-        """Whether a task's own program is running, is not being stopped already, and is no longer exempt."""
+        """Whether the task's program itself is running, is not already being preempted, and is no longer exempt."""
         is_in_phase = task.progress is not None and bool(task.progress.phase)
         is_program_running = task.state is RUNNING and not is_in_phase
         return is_program_running and not task.stopped_because and now_utc >= self._exempt_until_utc(task)
 
     def _exempt_until_utc(self, task: Task) -> float:
-        """Until when a running task is exempt from preemption.
+        """Return the time until which a running task is exempt from preemption.
 
-        The time doubles after each stop, so that a program that saves rarely still reaches its next save.
+        The exemption doubles after each preemption, so a program that rarely checkpoints still reaches its next
+        checkpoint.
         """
         stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
         return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
 
     def _mark_for_stop(self, tasks: list[Task], reason: str) -> None:
-        """Record in the rows of these tasks that they must give way. `_send_stops` sends the requests."""
+        """Record in each task's row that it is being preempted. `_send_stops` sends the requests."""
         for task in tasks:
             task.record.attempts[-1].stopped_because = reason
             self._context.outbox.amend(task)
@@ -118,18 +118,17 @@ class Preemption:
         self._stopping += tasks
 
     def _send_stops(self) -> None:
-        """Send Preempt for each attempt that must give way, unless it was already sent."""
+        """Send Preempt for each marked attempt, unless it was already sent."""
         workers = {task.key: task.record.attempts[-1].worker for task in self._stopping if task.key is not None}
         for key, node_id in workers.items():
             if key not in self._stops_sent:
                 self._context.outbox.send(node_id, Preempt(self._context.term, key))
         self._stops_sent = set(workers)
 
-    # -- For a task that waits -----------------------------------------------------------------------------------------
+    # -- Fair-share preemption -----------------------------------------------------------------------------------------
 
     def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
-        """Make room for one starved task, on the worker where that takes the fewest victims, and reserve that
-        worker."""
+        """Free capacity for one starved task on the worker that needs the fewest victims, and reserve that worker."""
         self._registry.count_totals()
         class_queue = self._next_to_search(now_utc)
         task = class_queue.first() if class_queue is not None else None
@@ -140,7 +139,7 @@ class Preemption:
         self._context.common.random.shuffle(workers)
         choices: dict[KnownWorker, list[Task]] = {}
         searched = 0
-        # Workers where tasks already give way sort last, and so are popped first.
+        # Workers with a preemption in progress sort last, so they are popped first.
         workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))
         while workers and searched < SEARCHED_TASKS_MAX:
             worker = workers.pop()
@@ -153,9 +152,9 @@ class Preemption:
             self._mark_for_stop(choices[best], f"it gave way to a task of {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
-        """The starved class queue for which to make room next: round robin over owners, then over their queues."""
+        """Pick the next starved class queue to preempt for: round-robin over owners, then over their queues."""
         starved = self._starved(now_utc)
-        last: dict[ClassQueue | str, int] = {}  # the number of the last search for each class queue and each owner
+        last: dict[ClassQueue | str, int] = {}  # last search number, by class queue and by owner
         for class_queue in starved:
             for key in (class_queue, class_queue.scheduling_class.owner):
                 last[key] = self._last_search.get(key, 0)
@@ -172,9 +171,10 @@ class Preemption:
         return chosen
 
     def _starved(self, now_utc: float) -> dict[ClassQueue, Task]:
-        """The class queues that deserve a preemption, each with its first task.
+        """Return the class queues that qualify for preemption, each with its first task.
 
-        That task has waited for long, lacks nothing but capacity, and its owner has a smaller share than another owner.
+        That task must have waited long enough and be blocked only by capacity, and its owner must have a smaller share
+        than some other owner.
         """
         greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
         starved = {}
@@ -190,10 +190,10 @@ class Preemption:
         return starved
 
     def _victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
-        """The attempts to stop on this worker, so that the task fits. None if there is no such choice.
+        """Return the tasks to preempt on this worker so that `task` fits, or None if that is impossible.
 
-        The largest go first, which gives the fewest if one resource is short. The list is empty if enough is being
-        stopped already, or if only a reservation is in the way.
+        The largest are chosen first, which minimizes the count when a single resource is short. The list is empty if
+        enough is already being preempted, or if only a reservation blocks the task.
         """
         if worker.saturated_service(task.spec.type) is not None:
             return None
@@ -207,7 +207,7 @@ class Preemption:
         held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
         def order(candidate: Task) -> tuple[float, float]:
-            """A sort key, greatest for the best victim: how much of the shortfall it frees, then its start time."""
+            """Sort key, highest for the best victim: how much of the shortfall it frees, then its start time."""
             usefulness = sum(min(1.0, held_by[candidate][name] / amount) for name, amount in shortfall.items())
             return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
 
@@ -215,13 +215,13 @@ class Preemption:
         freed = Counter[str]()
         for candidate in sorted(allowed, key=order, reverse=True):
             useful = set(held_by[candidate] & (shortfall - freed))
-            if devices.shortfall(victims):  # Then a freed share helps only on a device that the task can get.
+            if devices.shortfall(victims):  # A freed share then helps only on a device that the task can use.
                 useful -= devices.amounts.keys()
             is_needed = bool(useful) or devices.is_helped_by(candidate, victims)
             if is_needed and self._is_fair(task, [*victims, candidate]):
                 victims.append(candidate)
                 freed += held_by[candidate]
-        for victim in victims[::-1]:  # A later choice can make an earlier one needless.
+        for victim in victims[::-1]:  # A later choice can make an earlier one redundant.
             others = [other for other in victims if other is not victim]
             if shortfall <= freed - held_by[victim] and not devices.shortfall(others):
                 victims.remove(victim)
@@ -229,24 +229,24 @@ class Preemption:
         return victims if shortfall <= freed and not devices.shortfall(victims) else None
 
     def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
-        """What the task would lack next to these others. Empty if it would start."""
+        """Return the resources that the task would be missing alongside `others`; empty if it fits."""
         wanted = self._amounts(task, worker)
         taken = sum((self._amounts(other, worker) for other in worker.one_for_each_slot(others)), Counter[str]())
         offered = {**worker.offer.capacity, "slots": worker.offer.slots}
         return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in wanted.items()})
 
     def _amounts(self, task: Task, worker: KnownWorker) -> Counter[str]:
-        """The slots and resources that a task takes on this worker, with the estimate of its memory."""
+        """Return the slots and resources that a task uses on this worker, including its memory estimate."""
         amounts = Counter(worker.amounts(_class_of(task)))
         amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
         amounts["memory"] = amounts["memory"] or THOUSANDTHS_PER_UNIT * self._rules.memory.need(task, worker)
         return +amounts
 
     def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
-        """Whether the last of these victims may be stopped for the task, together with the others.
+        """Whether it is fair to preempt the last of `victims` for this task, in addition to the others.
 
-        The victim's queue must not have a higher priority. Its owner must have a greater share than the task's owner
-        now, and no smaller share afterwards.
+        The victim's queue must not have a higher priority. Its owner must have a larger share than the task's owner
+        now, and at least an equal share afterward.
         """
         victim = victims[-1]
         if self._policy.priority(_class_of(victim)) > self._policy.priority(_class_of(task)):
@@ -256,7 +256,7 @@ class Preemption:
         total_memory = self._policy.totals.get("memory") or inf
         memory_share = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
         taker_share_after = max(self._share(taker, plus=[task]), memory_share)
-        # Without the first condition, owners with equal shares could take a lesser resource from each other in turns.
+        # The first condition stops equal-share owners from repeatedly preempting each other over a minor resource.
         return (
             self._share(giver) > self._share(taker)
             and taker_share_after < 1
@@ -264,15 +264,14 @@ class Preemption:
         )
 
     def _share(self, owner: str, plus: Sequence[Task] = (), without: Sequence[Task] = ()) -> float:
-        """An owner's share if the tasks `plus` ran and the tasks `without` did not, after all preemptions in
-        progress."""
+        """Return an owner's share with `plus` running and `without` stopped, once pending preemptions complete."""
         changes = Counter(map(_class_of, (*plus, *self._rules.reservations.pinned_holders())))
         changes.subtract(map(_class_of, (*without, *self._stopping)))
         return self._policy.share_after(owner, changes)
 
 
 class _DeviceNeed:
-    """What a waiting task lacks on the devices of one worker, such as its GPUs."""
+    """Computes a waiting task's shortfall on one worker's devices, such as GPUs."""
 
     def __init__(self, task: Task, worker: KnownWorker, staying: list[Task], stoppable: list[Task]) -> None:
         self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
@@ -286,7 +285,7 @@ class _DeviceNeed:
                     del self._loads.used[resource][name]
 
     def shortfall(self, victims: list[Task]) -> int:
-        """The amount that is still missing after these tasks have stopped."""
+        """Return the amount that would still be missing after `victims` stop."""
         if not self.amounts:
             return 0
         self._count(victims, -1)

@@ -1,9 +1,9 @@
-"""When a task may wait at a busy worker, and when it is taken back (decision 0010).
+"""Decides when a task may be prefetched to a busy worker, and when it is recalled (decision 0010).
 
-Short tasks are sent ahead, so that no slot is idle while a result travels. `load_max` in worker_registry.py says how
-many. A worker starts its tasks in the order of their arrival, and "short" is only a guess. Two rules keep that from
-delaying more urgent tasks: a task is never sent ahead behind one that it outranks, and no task waits at a worker for
-more than a second. Times are UTC seconds.
+Short tasks are prefetched so that no slot sits idle while a result is in transit. `load_max` in worker_registry.py
+determines how many. A worker starts tasks in arrival order, and "short" is only an estimate, so two rules protect more
+urgent tasks: a task is never prefetched behind one with lower priority, and no task is queued on a worker for more than
+a second. Times are UTC seconds.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.policy import SchedulingPolicy
 from taskd.scheduler.leader.worker_registry import KnownWorker, is_short
 
-RECALL_WAITED_S = 1.0  # The longest wait at a worker.
-RECALL_TASK_S_MIN = 0.02  # Shorter tasks are not moved to idle workers, because they finish sooner than that would.
+RECALL_WAITED_S = 1.0  # maximum time queued on a worker
+RECALL_TASK_S_MIN = 0.02  # shorter tasks finish faster than they could be moved to an idle worker
 
 
 def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy: SchedulingPolicy) -> bool:
-    """Whether a short task may wait at this worker, behind the last task that the worker has got."""
+    """Whether a short task may be queued on this worker, behind its most recently assigned task."""
     if abs(rules.now_utc - worker.advanced_utc) >= RECALL_WAITED_S:
-        return False  # The tasks there are not short, whatever was expected.
+        return False  # The worker's tasks turned out not to be short.
     last = next(reversed(worker.assigned.values()))
     assert last.scheduling_class is not None
     if not is_short(last.scheduling_class) or policy.has_higher_priority(task, last):
@@ -32,20 +32,20 @@ def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy:
 
 
 def prefetched(worker: KnownWorker) -> list[Task]:
-    """The tasks that may be waiting at a worker for a slot or a resource, and that have not been recalled."""
+    """Return the unrecalled tasks that may be waiting on the worker for a slot or resource."""
     if worker.slots_taken <= worker.offer.slots and not worker.is_overcommitted:
         return []
     return [task for task in worker.not_begun if not task.is_recalled]
 
 
 def patience_s(task: Task, now_utc: float) -> float:
-    """How much longer a prefetched task may wait at its worker."""
+    """Return how much longer a prefetched task may wait on its worker."""
     waited_s = abs(now_utc - task.record.attempts[-1].dispatched_utc)  # The clock may have been set back.
     return RECALL_WAITED_S - waited_s
 
 
 def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator[tuple[KnownWorker, list[Task]]]:
-    """Tasks that wait at one worker while another could start them at once."""
+    """Yield each worker with its queued tasks that another worker could start immediately."""
     idle: list[KnownWorker] = []
     idle_slots = 0
     crowded: list[KnownWorker] = []

@@ -1,9 +1,9 @@
-"""Deletes the finished tasks that are old both by the clock and by the running time of leaders (retention.py).
+"""Deletes finished tasks that are old by both wall-clock time and accumulated leader uptime (retention.py).
 
-A sweep is deleted as a whole: all its rows stay while any of its arrays is young, notable or needed.
+A sweep is deleted as a whole: all its rows are kept while any of its arrays is recent, retained or in use.
 
-Old ids mostly belong to notable tasks. So a pass reads only the ids that have become old within the last day. Once a
-day it reads all ids, and the history is reviewed. A day is `SchedulerSettings.review_wait_s`.
+Most old IDs belong to retained tasks, so a normal pass reads only the IDs that aged out within the last day. Once a day
+(`SchedulerSettings.review_wait_s`), a pass reads all IDs and the history is reviewed.
 """
 
 from __future__ import annotations
@@ -23,19 +23,20 @@ from taskd.scheduler.leader.history_review import HistoryReview
 from taskd.scheduler.leader.retention import Retention
 from taskd.scheduler.leader.sweep_reads import read_arrays
 
-ARRAYS_MAX = 200  # in one step, because their rows are read
+ARRAYS_MAX = 200  # per step, because their rows must be read
 
 
 class Purger:
-    """The purges of one term. A pass over all tasks takes several steps.
+    """Purges old tasks incrementally during one term.
 
     Args:
-        context: The term.
-        retention: Says which commits are old.
-        is_in_use: Whether the task with this id must stay, however old it is.
-        is_merging: A merge compares incoming rows with our rows, so no row may be purged meanwhile.
-        is_all_here: Whether we know all that any scheduler knows. Without that, a review could change a task that
-            another leader has purged, and so bring it back.
+        context: The current term's context.
+        retention: Determines which commits are old.
+        is_in_use: Whether the task with this ID must be kept regardless of age.
+        is_merging: Whether a merge is in progress. A merge compares incoming rows with ours, so nothing may be purged
+            during one.
+        has_all_commits: Whether we have every scheduler's commits. Otherwise a review could modify, and so resurrect, a
+            task that another leader has purged.
     """
 
     def __init__(
@@ -51,24 +52,21 @@ class Purger:
         self._is_in_use = is_in_use
         self._is_merging = is_merging
         self._is_all_here = is_all_here
-        self._purged_up_to: bytes | None = None  # None between two passes
-        self._read_all_at = -inf  # when the last pass over all ids began
-        self._reviewed_at = -inf  # when the last review began
+        self._purged_up_to: bytes | None = None  # None between passes
+        self._read_all_at = -inf  # when the last pass over all IDs started
+        self._reviewed_at = -inf  # when the last review started
         self._review: HistoryReview | None = None
         self._is_review_reading = False
 
     def step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Take the next step of the purge, and of a review. Each calls `on_more` afterwards, unless it is over."""
+        """Run one step of the purge and one of the history review. Each calls `on_more` if it has work left."""
         if self._context.settings.finished_age_max_s and not self._is_merging():
             self._purge_some(on_more, now)
             if not self._is_review_reading and self._is_all_here(now):
                 self._review_some(on_more, now)
 
     def _review_some(self, on_more: Callable[[float], None], now: float) -> None:
-        """Take the next step of the history review, which unmarks old notable tasks.
-
-        Start a new review if one is due.
-        """
+        """Run one step of the history review, which unmarks old retained tasks. Start a new review if one is due."""
         if self._review is None:
             if now < self._reviewed_at + self._context.settings.review_wait_s:
                 return
@@ -87,9 +85,9 @@ class Purger:
         review.step(on_step, now)
 
     def _begin_pass(self, before_utc: float, now: float) -> bytes:
-        """Begin a pass, and return the id after which it reads. Ids sort by the time of their creation.
+        """Start a purge pass, and return the ID to read after. IDs sort by creation time.
 
-        A pass usually starts one day before the age limit `before_utc`. Once a day it starts at the very first id.
+        A pass normally starts one day before the cutoff `before_utc`. Once a day it starts from the first ID.
         """
         day_s = self._context.settings.review_wait_s
         if now < self._read_all_at + day_s:
@@ -98,20 +96,17 @@ class Purger:
         return b""
 
     def _purge_some(self, on_more: Callable[[float], None], now: float) -> None:
-        """Read the next page of old tasks, and delete those that need not stay.
-
-        Calls `on_more` if more pages follow.
-        """
+        """Read the next page of old tasks and delete those that can be purged. Call `on_more` if more pages follow."""
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
             self._purged_up_to = self._begin_pass(before_utc, now)
 
         def on_old_ids(event: IdsRead, now: float) -> None:
-            """Read the sweeps that these ids belong to. The page is cut off after ARRAYS_MAX arrays."""
+            """Read the sweeps that these IDs belong to. The page is truncated after ARRAYS_MAX arrays."""
             ids = event.ids
             after = event.after
-            # The last id of each array leads to its sweep.
+            # One ID per array (the last) is enough to find its sweep.
             members = list({array_prefix_of(id): id for id in ids if _is_in_sweep(id)}.values())
             if len(members) > ARRAYS_MAX:
                 del members[ARRAYS_MAX:]
@@ -120,7 +115,7 @@ class Purger:
             read_arrays(self._context, members, partial(purge, ids, after), now)
 
         def purge(ids: list[bytes], after: bytes | None, arrays: dict[bytes, TaskRow], now: float) -> None:
-            """Delete the tasks among `ids` that need not stay, and note that the pass continues at `after`."""
+            """Delete the purgeable tasks among `ids`, and record that the pass continues from `after`."""
             if self._is_merging():
                 return
             kept = self._kept_prefixes(arrays, before_utc)
@@ -128,7 +123,7 @@ class Purger:
             if ids:
                 self._context.outbox.purge(ids)
             if after and is_entry(after) and array_prefix_of(after) in kept:
-                # Skip the rest of a kept array, because the purge of an array must begin with its first entry.
+                # Skip the rest of a kept array, because purging an array must start at its first task.
                 after = entry_id(after, NUMBER_MAX)
             self._purged_up_to = after
             if after is not None:
@@ -144,9 +139,9 @@ class Purger:
         return _is_in_sweep(task_id) and array_prefix_of(task_id) in kept_prefixes
 
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
-        """The prefixes of the entries of all sweeps that must stay."""
+        """Return the array ID prefixes of all sweeps that must be kept."""
         kept: set[bytes] = set()
-        visited: set[bytes] = set()  # Excludes the arrays before a fork, because they belong to another sweep too.
+        visited: set[bytes] = set()  # excludes arrays before a fork, which also belong to another sweep
         for row in arrays.values():
             is_old = row.finished_s < before_utc and self._retention.may_be_purged(row)
             if (not is_old or self._is_in_use(row.id)) and row.id not in visited:

@@ -1,7 +1,7 @@
-"""The rate limits of queues: the leader hands out their tasks at even intervals, and saves up nothing for a burst.
+"""Per-queue rate limits. Tasks are dispatched at even intervals, with no burst allowance.
 
-Nothing is stored. A new leader does not know when the last task was handed out, so it first waits one interval. Times
-are monotonic.
+Nothing is persisted. A new leader does not know when the last task was dispatched, so it first waits one interval.
+Times are monotonic.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import Counter
 
 LATENESS_S = 0.002  # A timer may be this late without lowering the rate.
-# Tasks wait for their commit before they are sent. Only so many seconds of tasks may wait there, because they would all
-# arrive at once after a slow commit.
+# Tasks are sent only after their commit. Allow at most this many seconds' worth to wait for it, or a slow commit would
+# release them in a burst.
 UNSENT_S = 0.02
 
 
 class RateLimits:
-    """When each queue with a rate may hand out its next task."""
+    """Tracks when each rate-limited queue may dispatch its next task."""
 
     def __init__(self) -> None:
         self._rates: dict[str, float] | None = None  # tasks per second, by queue; None before the first `set_rates`
@@ -26,7 +26,7 @@ class RateLimits:
         self._placed: list[str] = []
 
     def set_rates(self, rates: dict[str, float], now: float) -> None:
-        """Use these rates from now on. All their queues are stopped until `take_due` has checked them."""
+        """Replace the rates. All rate-limited queues are throttled until the next `take_due`."""
         is_new_leader = self._rates is None
         self._rates = rates
         for queue, rate in rates.items():
@@ -40,7 +40,7 @@ class RateLimits:
         return queue in self._stopped_queues
 
     def take_due(self, now: float) -> list[str]:
-        """The queues that were stopped, and may now hand out a task. Call this before each round of placement."""
+        """Unthrottle and return the queues that may now dispatch a task. Call before each placement round."""
         self._now = now
         due = [queue for queue in self._stopped_queues if self._may_hand_out(queue)]
         for queue in due:
@@ -48,11 +48,11 @@ class RateLimits:
         return due
 
     def next_deadline(self) -> float | None:
-        """When `take_due` has something to return, unless it waits for `on_sent`."""
+        """Return when `take_due` will next return a queue, ignoring queues that are waiting for `on_sent`."""
         return min((at for queue in self._stopped_queues if (at := self._next_at[queue]) > self._now), default=None)
 
     def on_placed(self, queue: str) -> None:
-        """Count a task that was given to a worker, and stop its queue if the next task is not due yet."""
+        """Count a placed task, and throttle its queue if the next task is not due yet."""
         if self._rates and queue in self._rates:
             self._next_at[queue] = max(self._next_at[queue], self._now - LATENESS_S) + 1 / self._rates[queue]
             self._unsent[queue] += 1
@@ -61,15 +61,15 @@ class RateLimits:
                 self._stopped_queues[queue] = None
 
     def take_placed(self) -> list[str]:
-        """The queue of each task that was placed since the last call. Pass them to `on_sent` later."""
+        """Return the queue name of each task placed since the last call. Pass the list to `on_sent` later."""
         placed = self._placed
         self._placed = []
         return placed
 
     def on_sent(self, queues: list[str], now: float) -> None:
-        """Note that placed tasks of these queues have been committed and sent.
+        """Record that tasks placed from these queues have been committed and sent.
 
-        After a slow commit the interval starts now, because the next task would otherwise follow them at once.
+        After a slow commit the interval restarts now; otherwise the next task would follow immediately.
         """
         self._unsent -= Counter(queues)
         for queue, rate in (self._rates or {}).items():
@@ -79,6 +79,6 @@ class RateLimits:
                     self._stopped_queues[queue] = None
 
     def _may_hand_out(self, queue: str) -> bool:
-        """Whether the next task of this queue is due, and not too many of its tasks still wait for their commit."""
+        """Whether this queue's next task is due and not too many of its tasks are still awaiting their commit."""
         assert self._rates is not None
         return self._next_at[queue] <= self._now and self._unsent[queue] < max(1.0, self._rates[queue] * UNSENT_S)

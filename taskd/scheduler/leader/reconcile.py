@@ -1,7 +1,7 @@
-"""Reconciles the attempts that workers hold with the leader's rows. Some attempts come from unknown leaders.
+"""Reconciles the attempts that workers hold, including those from unknown leaders, with this leader's rows.
 
-Unknown work is never discarded: an attempt waits until the rows of its leader have been merged. After that, an attempt
-that is not the open attempt of its task is cancelled, unless adoption.py lets it go on.
+Unknown work is never discarded: an attempt is left alone until its leader's rows have been merged. After that, any
+attempt that is not its task's open attempt is cancelled, unless adoption.py lets it continue.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ class Reconciler:
         self._context = context
         self._outbox = context.outbox
         self._lifecycle = lifecycle
-        self.tasks = lifecycle.tasks  # the tasks that are in memory
+        self.tasks = lifecycle.tasks  # in-memory tasks
         self._registry = registry
         self._adoption = adoption
 
-    # -- Attempts that a worker holds ----------------------------------------------------------------------------------
+    # -- Attempts held by workers --------------------------------------------------------------------------------------
 
     def reconcile_attempts(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> None:
-        """Cancel the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
-        attempt. Attempts whose rows are missing are kept in `worker.foreign_attempts`. Attempts without a valid
-        signature are ignored."""
+        """Reconcile the attempts that a worker holds, and cancel the unwanted ones.
+
+        A foreign attempt of a queued task becomes its open attempt. Attempts whose rows are missing are tracked in
+        `worker.foreign_attempts`. Attempts with an invalid signature are ignored.
+        """
         unwanted = []
         forged = []
         worker.foreign_attempts = {}
@@ -57,7 +59,7 @@ class Reconciler:
             else:
                 task = self.tasks.get(key.task_id)
                 if task is not None and task.attempt(key) is not None:
-                    unwanted.append(key)  # The attempt was given up in the merge with its leader.
+                    unwanted.append(key)  # The attempt was abandoned in the merge with its leader.
                 elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
                     self._lifecycle.adopt_attempt(task, key, worker.node_id, self._context.utc(now))
                     worker.assign(task)
@@ -77,7 +79,7 @@ class Reconciler:
         return keys
 
     def _cancel_on_worker(self, worker: KnownWorker, keys: list[AttemptKey]) -> None:
-        """A disconnected worker gets no message, because it is reconciled when it registers."""
+        """Tell a worker to cancel these attempts. A no-op if it is disconnected; it is reconciled on registration."""
         if not worker.is_connected:
             return
         for key in keys:
@@ -90,18 +92,18 @@ class Reconciler:
         if given_up:
             self._outbox.send(worker.node_id, Cancel(term, given_up, is_given_up=True))
 
-    # -- Rows that another scheduler gives us --------------------------------------------------------------------------
+    # -- Rows received from other schedulers ---------------------------------------------------------------------------
 
     def row_in_memory(self, task_id: bytes) -> TaskRow | None:
-        """A task as a row, if it is in memory."""
+        """Return a task's row, or None if the task is not in memory."""
         task = self.tasks.get(task_id)
         return task.row(self._outbox.commit_id) if task is not None else None
 
     def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
-        """Apply `row`, the result of a merge. `mine` is the task's row before the merge, if it had one."""
+        """Apply the merged `row`. `local_row` is the task's row before the merge, if it had one."""
         now_utc = self._context.utc(now)
         if mine is not None:
-            if row.job_number != mine.job_number:  # An update would leave the spec as it is.
+            if row.job_number != mine.job_number:  # A normal update would not write the spec.
                 self._outbox.write_received_rows([row.at(self._outbox.commit_id)])
             self._lifecycle.task_cache.load_back(mine)
             if mine.finished_s and is_entry(mine.id):
@@ -120,7 +122,7 @@ class Reconciler:
             self._reconcile_own_attempt(task, ours, progress, now)
 
     def _reconcile_own_attempt(self, task: Task, ours: Attempt, progress: AttemptProgress | None, now: float) -> None:
-        """Keep or stop the attempt that was open here before a merge, and that had this progress."""
+        """Keep or stop the attempt that was open on this leader before a merge. If kept, restore its `progress`."""
         key = ours.key(task.id)
         worker = self._registry.get_or_add(ours.worker)
         if worker.is_connected and task.spec.type == "command" and not ours.started_utc:
@@ -135,7 +137,7 @@ class Reconciler:
             self._cancel_on_worker(worker, [key])
 
     def forget_purged(self, row: TaskRow) -> None:
-        """Forget a task that another scheduler has purged after our last change of it."""
+        """Drop a task that another scheduler purged after our last change to it."""
         self._lifecycle.task_cache.load_back(row)
         task = self._release_from_worker(row.id)
         if task is not None:
@@ -143,16 +145,16 @@ class Reconciler:
             self._lifecycle.report_to_dependencies(task)
 
     def _release_from_worker(self, task_id: bytes) -> Task | None:
-        """Release a task from its worker, and return the task. None if it is not in memory."""
+        """Release a task from its worker and return it, or None if it is not in memory."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
             self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
         return task
 
     def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_open_here: bool) -> None:
-        """Count the open attempt of a merged task at its worker, or declare it lost if the worker does not have it.
+        """Assign a merged task's open attempt to its worker, or declare it lost if the worker does not have it.
 
-        An attempt that `was_open_here` before the merge is not lost, because it may still be on its way to the worker.
+        An attempt that `was_open_here` before the merge is not lost, because it may still be in transit to the worker.
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)
@@ -166,6 +168,6 @@ class Reconciler:
 
 
 def _is_superseded(task: Task, key: AttemptKey) -> bool:
-    """Whether a merge has made this attempt useless. One that was only presumed lost may still finish its task."""
+    """Whether a merge made this attempt obsolete. An attempt that was only presumed lost may still finish its task."""
     has_other_attempt = task.key is not None and task.key != key
     return has_other_attempt or task.state in (TaskState.CANCELLING, TaskState.CANCELLED, TaskState.SUCCEEDED)

@@ -1,7 +1,7 @@
-"""Decides which commits are old enough for their finished tasks to be deleted, without trusting the clock.
+"""Decides which commits are old enough for their finished tasks to be purged, without trusting the wall clock.
 
-The *count* is the total of the seconds that leaders have run. A *stamp* records the count at which a commit already
-existed, so the commit's age is at least the difference. This module writes both, and disk/ages.py reads them.
+*Leader time* is the total number of seconds that leaders have run. A *stamp* records a leader time at which a commit
+already existed, which gives a lower bound on the commit's age. This module writes both; disk/ages.py reads them.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from taskd.scheduler.disk.ages import COUNT, Stamp, Stamps
 from taskd.scheduler.disk.nodes import AWAY_MAX_S
 from taskd.scheduler.disk.version_vector import VersionVector
 
-STAMPS_PER_AGE = 100  # Stamps of one term within `finished_age_max`. A task may stay for one such interval longer.
+STAMPS_PER_AGE = 100  # per term within `finished_age_max`; a task may be kept one such interval longer
 STAMPS_MAX = 4000  # Keeps the watermark below METADATA_BYTES_MAX.
 
 
 class Retention:
-    """The count during one term."""
+    """Maintains leader time and commit stamps during one term."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
         self._ages = context.common.ages
-        self._leader_time_s = 0.0  # the count at the monotonic time `_counted_at`
+        self._leader_time_s = 0.0  # as of the monotonic time `_counted_at`
         self._counted_at = 0.0
         self._released = VersionVector()  # all commits that `old_commits` has returned
 
     def begin(self, now: float) -> None:
-        """Continue the stored count. The time in which nobody led is not counted, because only a clock knows it."""
+        """Resume counting from the stored leader time. Time without a leader is not counted: only a clock knows it."""
         self._leader_time_s = self._ages.leader_time_s
         self._counted_at = now
 
     def advance_leader_time(self, now: float) -> None:
-        """Add the time since the last call to the count, and stamp the commits that are durable."""
+        """Add the time since the last call to the leader time, and stamp the durable commits."""
         if self._ages.leader_time_s != self._leader_time_s:
-            self.begin(now)  # A merge has brought the count of another leader, which may be only a moment old.
+            self.begin(now)  # A merge brought in another leader's value, which may be very recent.
             return
         self._leader_time_s += now - self._counted_at
         self._counted_at = now
@@ -46,7 +46,7 @@ class Retention:
         )
 
     def old_commits(self) -> tuple[CommitId, ...]:
-        """For each term, the last commit that is older than `finished_age_max`. Their tasks may be purged from now."""
+        """Return each term's last commit older than `finished_age_max`, and mark those commits as purgeable."""
         old = self.commits_older_than(self._context.settings.finished_age_max_s)
         for commit_id in old:
             self._released.advance(commit_id)
@@ -56,11 +56,11 @@ class Retention:
         return self._ages.old_commits(age_s, self._context.outbox.version_vector)
 
     def may_be_purged(self, row: TaskRow) -> bool:
-        """Whether a task may be deleted at any moment. Such a task must not be written."""
+        """Whether a task may be purged at any time. Such a task must not be written."""
         return bool(row.finished_s) and not row.notability and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
-        """The stamps to store: the earlier ones thinned out, and a new one for each term that has unstamped commits.
+        """Return the stamps to store: the existing ones thinned out, plus one per term with unstamped commits.
 
         A term gets at most STAMPS_PER_AGE stamps within `finished_age_max`.
         """
@@ -77,10 +77,10 @@ class Retention:
         return tuple(stamps[-STAMPS_MAX:])
 
     def _thinned(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
-        """These stamps without most of those that are older than `age_max_s`.
+        """Return `stamps` with most of those older than `age_max_s` removed.
 
-        Old stamps only measure the year for which notable tasks are kept, which needs less precision. So each term
-        keeps its last stamp of each hundredth of that year, and one from before the year.
+        Old stamps only measure the year for which retained tasks are kept, which needs less precision. Each term keeps
+        its last stamp in each hundredth of that year, plus one from before it.
         """
         year_s = self._context.settings.history_age_max_s
         young = [stamp for stamp in stamps if stamp.count_s > self._leader_time_s - age_max_s]
@@ -92,9 +92,9 @@ class Retention:
         return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + young
 
     def _scheduler_stamps(self) -> dict[int, tuple[float, float]]:
-        """For each scheduler: when it was last in sync (UTC), and the count at which that value was first noticed.
+        """Return, per scheduler, when it was last in sync (UTC) and the leader time when that value was first seen.
 
-        The count shows for how long a scheduler has been away, even if the clock is wrong.
+        The leader time shows how long a scheduler has been offline even if the clock is wrong.
         """
         known = self._ages.stamps.schedulers
         stamps = {}

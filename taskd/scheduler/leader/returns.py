@@ -1,15 +1,13 @@
-"""What follows when a worker returns a task that it cannot start
-(docs/decisions/0068-health-checks-and-stall-detection.md).
+"""Handles tasks that a worker rejects because it cannot start them.
 
-The return pauses the worker (start_backoff.py). This module decides whose fault it is, and what the status lists. A
-worker that lacks the program gets no probes while another worker might have it. A missing directory, secret or user is
-a fault that somebody will repair, so that worker keeps getting probes. If all workers lack a name, it is a typing
-error, and the task fails (docs/decisions/0067-worker-health-and-start-failures.md).
+A rejection pauses the task's group on that worker (start_backoff.py). This module decides whether the task or the
+worker is at fault, and what the status reports (docs/decisions/0068-health-checks-and-stall-detection.md). A worker
+that is missing the program gets no probes while another worker might have it. A missing directory, secret or user is
+likely to be fixed, so that worker keeps getting probes. If every worker is missing the same thing, it is assumed to be
+a typo and the task fails (docs/decisions/0067-worker-health-and-start-failures.md).
 
-All of this is in the leader's memory, and times are monotonic unless their names end in `_utc`.
-
-A *miss* is a worker's lack of a program, directory, secret or user that a task names. A *search* collects the misses of
-one task or array. A *streak* is a series of returns by one worker, for the status.
+A *prerequisite* is a program, directory, secret or user that a task specifies; a *miss* is a worker's report that it
+does not have one. All state is in the leader's memory. Times are monotonic unless their names end in `_utc`.
 """
 
 from __future__ import annotations
@@ -42,46 +40,46 @@ from taskd.scheduler.leader.start_backoff import KEPT_S, PAUSE_S_MAX, StartBacko
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-MISSES_MAX = 10  # A name that so many workers lack, and that none has found, is a typing error.
-AWAITED_S = 600.0  # A worker that is away may have what the others lack. It gets this long, which covers a reboot.
-RUNS_S = 5.0  # A worker has reported any phase of an attempt this long after its start.
-STREAK_GAP_S = 1.5 * PAUSE_S_MAX  # A streak of returns is over after this time without another one.
-# A proxy returns 502 both in an outage and when an input crashes its upstream. So many in a row indicate an outage.
+MISSES_MAX = 10  # a prerequisite missing on this many workers, and found on none, is assumed to be a typo
+AWAITED_S = 600.0  # how long to wait for an offline worker that may have the prerequisite; covers a reboot
+RUNS_S = 5.0  # a worker has reported any phase of an attempt by this long after its start
+STREAK_GAP_S = 1.5 * PAUSE_S_MAX  # a streak ends after this long without another rejection
+# A proxy returns 502 both in an outage and when an input crashes its upstream. This many in a row mean an outage.
 GATEWAY_ERRORS_MAX = 100
-NAMED_MAX = 3  # The most workers that one message lists by name.
-_OK = Outcome.OK  # Looked up once, because that is slow.
+NAMED_MAX = 3  # maximum number of workers listed by name in a message
+_OK = Outcome.OK  # cached because enum member lookup is slow
 
 
 class _Search(Struct):
-    """Where the names in one task, or in all entries of an array, were looked for."""
+    """Tracks which workers are missing the prerequisites of one task or array."""
 
     used_at: float
-    misses: dict[int, ErrorInfo] = {}  # the error of each worker that lacks something, by node id
-    is_found: bool = False  # Some worker has had everything.
-    is_hopeless: bool = False  # The name counts as missing everywhere, until a worker finds it.
+    misses: dict[int, ErrorInfo] = {}  # each worker's error, by node ID
+    is_found: bool = False  # some worker had all prerequisites
+    is_hopeless: bool = False  # considered missing everywhere until a worker finds it
 
 
 class Streak(Struct):
-    """Returns of one owner's tasks by one worker, without a long gap."""
+    """A series of rejections of one owner's tasks by one worker, with no long gap."""
 
     since_utc: float
     first_at: float
     last_at: float
-    task: bytes  # the task that was returned last
-    reason: str  # may name files of the task, so it is only for users who may read the task
-    is_proven: bool = False  # True: the worker lacks something, and no typing error can explain that.
+    task: bytes  # the most recently rejected task
+    reason: str  # may mention the task's files; show only to users who may read the task
+    is_proven: bool = False  # the worker is missing something, and a typo has been ruled out
 
 
 class Returns:
-    """The returns during one term."""
+    """Tracks task rejections by workers during one term."""
 
     def __init__(self, task_cache: TaskCache, registry: WorkerRegistry, backoff: StartBackoff) -> None:
         self._task_cache = task_cache
         self._registry = registry
         self._backoff = backoff
         self._searches: dict[GroupKey, _Search] = {}  # by `StartBackoff.key_of`
-        self._gateway_errors: dict[tuple[int, GroupKey], int] = {}  # consecutive, by node id and group
-        self.streaks: dict[tuple[int, str], Streak] = {}  # by node id and owner
+        self._gateway_errors: dict[tuple[int, GroupKey], int] = {}  # consecutive errors, by node ID and group
+        self.streaks: dict[tuple[int, str], Streak] = {}  # by node ID and owner
         self._now = 0.0  # the time of the last tick
         self._now_utc = 0.0
         self._began_utc = 0.0  # the time of the first tick
@@ -89,8 +87,10 @@ class Returns:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, ended: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
-        """Note the end of a task's open attempt, and return the end to record. That differs if the worker lacks
-        something that another worker may have."""
+        """Process the result of a task's open attempt, and return the result to record.
+
+        The outcome is changed if the worker is missing a prerequisite that another worker may have.
+        """
         if ended.outcome == _OK:
             self._on_run(task, now, now_utc)
             return ended
@@ -102,7 +102,7 @@ class Returns:
         elif outcome is Outcome.SPAWN_FAILED and error.type in MISSES:
             return replace(ended, outcome=self._judge_miss(task, error, now, now_utc))
         elif outcome is Outcome.SPAWN_FAILED:
-            self._on_started(task)  # The task fails by its own fault.
+            self._on_started(task)  # The task itself is at fault.
         elif outcome is Outcome.UNAVAILABLE:
             self._on_unavailable(task, error, now, now_utc)
         elif report.is_unavailable:
@@ -112,11 +112,11 @@ class Returns:
         return ended
 
     def _on_return(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause the task's group on the worker that has returned it, and extend that worker's streak."""
+        """Pause the task's group on the worker that rejected it, and extend that worker's streak."""
         self._backoff.on_not_started(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
-            # The task was returned before, so it may be the cause. It gets pauses of its own, because as the
-            # oldest task it would otherwise take every probe of its group.
+            # The task was rejected before, so it may be the cause. Back it off separately; as the oldest task it would
+            # otherwise use up all of its group's probes.
             self._backoff.isolate(task, now)
             self._backoff.on_not_started(task, now)
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
@@ -132,10 +132,10 @@ class Returns:
             self._on_started(task)
 
     def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause a task on the worker whose service was unavailable. The first time, pause its group there too.
+        """Pause a task on the worker whose service was unavailable. The first time, also pause its group there.
 
-        From then on the task has pauses of its own. The cause may be its input, so its later attempts must not take
-        the probes of the group.
+        After that the task is backed off separately: its input may be the cause, so its later attempts must not use up
+        the group's probes.
         """
         if self._backoff.key_of(task) != task.id:
             self._backoff.on_not_started(task, now)
@@ -144,7 +144,7 @@ class Returns:
         self._backoff.on_not_started(task, now)
 
     def _judge_miss(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
-        """Record a miss, and return the attempt's outcome: SPAWN_FAILED for a typing error, otherwise RETURNED."""
+        """Record a missing prerequisite, and return the outcome: SPAWN_FAILED for a likely typo, otherwise RETURNED."""
         node_id = task.record.attempts[-1].worker
         if task.spec.entry is None:
             self._backoff.isolate(task, now)
@@ -165,9 +165,9 @@ class Returns:
         return Outcome.RETURNED
 
     def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> Streak:
-        """Add a return to the streak of this worker and the task's owner, and return the streak.
+        """Add a rejection to the streak for this worker and the task's owner, and return the streak.
 
-        If the attempt was idle before it was returned, the streak is dated back by that time.
+        If the attempt was idle before it was rejected, the streak is backdated by that time.
         """
         idle_s = task.progress.idle_s if task.progress is not None else 0
         first = Streak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
@@ -179,15 +179,15 @@ class Returns:
         return streak
 
     def _yet_to_try(self, task: Task, search: _Search) -> Iterator[KnownWorker]:
-        """Yield the workers that may fit this task, and that have not reported a miss.
+        """Yield the workers that might run this task and have not reported a missing prerequisite.
 
-        Closed and drained workers are included, because they will take tasks again. So are workers that have just left.
+        Includes unavailable, drained and recently disconnected workers, because they are expected to take tasks again.
         """
         assert task.scheduling_class is not None
         for worker in self._registry:
             # The worker has not registered with this leader yet.
             is_offer_unknown = not worker.is_connected and worker.offer == NOTHING_OFFERED
-            # The row of a worker that has not stopped may be a day old.
+            # Unless the worker stopped cleanly, its row may be up to a day old.
             seen_utc = self._began_utc if is_offer_unknown and not worker.has_stopped else worker.seen_utc
             is_expected = worker.is_connected or self._now_utc <= seen_utc + AWAITED_S
             may_fit = is_offer_unknown or worker.could_run_later(task.scheduling_class)
@@ -195,8 +195,10 @@ class Returns:
                 yield worker
 
     def awaited_text(self, task: Task) -> str:
-        """A sentence that names the workers that are drained or away, if all others lack something that this task
-        names. Otherwise empty."""
+        """Return a message listing the drained or offline workers that may have this task's prerequisites.
+
+        Returns "" unless all other workers are missing them.
+        """
         search = self._search_of(task)
         if search is None or not search.misses:
             return ""
@@ -208,7 +210,7 @@ class Returns:
         return f"Only {short_list(names, NAMED_MAX)} may have what it needs"
 
     def _is_typing_error(self, task: Task, search: _Search, have_all_missed: bool) -> bool:
-        """Whether enough workers have missed a name, and no worker has found it or is about to."""
+        """Whether enough workers are missing a prerequisite, and none has found it or is about to."""
         if self._is_found(task, search):
             return False
         if not have_all_missed and len(search.misses) < MISSES_MAX:
@@ -217,8 +219,7 @@ class Returns:
         return not any(self._search_of(other) is search for worker in others for other in worker.assigned.values())
 
     def _is_found(self, task: Task, search: _Search) -> bool:
-        """Whether some worker has had everything that this task names, or has run a similar entry of its array
-        successfully."""
+        """Whether some worker had all of this task's prerequisites, or a similar task in its array succeeded."""
         if search.is_found:
             return True
         if task.spec.entry is None or self._backoff.has_own_needs(task):
@@ -227,9 +228,9 @@ class Returns:
         return tally is not None and tally.counts[SUCCEEDED] > 0
 
     def _on_run(self, task: Task, now: float, now_utc: float) -> None:
-        """Note that a worker has started the task's program.
+        """Record that a worker started the task's program.
 
-        That rules out a typing error, so the status now lists the workers that lack its directory, secret or user.
+        This rules out a typo, so the status now lists the workers that are missing its directory, secret or user.
         """
         self._on_started(task)
         if self._gateway_errors:
@@ -245,7 +246,7 @@ class Returns:
         search.is_hopeless = False
 
     def _on_started(self, task: Task) -> None:
-        """If the task's last attempt was a probe that could start, forget its worker's streak and miss."""
+        """If the task's last attempt was a probe that started, clear its worker's streak and miss."""
         if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
@@ -253,7 +254,7 @@ class Returns:
                 search.misses.pop(node_id, None)
 
     def tick(self, now: float, now_utc: float) -> None:
-        """End the pauses of workers that run the task now, and forget what is over."""
+        """Lift the pauses on workers that are now running the task, and garbage-collect stale state."""
         self._now = now
         self._now_utc = now_utc
         self._began_utc = self._began_utc or now_utc
@@ -274,9 +275,9 @@ class Returns:
         return isinstance(key, bytes) and self._task_cache.array_counts.get(key) is not None
 
     def _is_ongoing(self, streak: Streak, node_id: int, owner: str) -> bool:
-        """Whether a streak continues: its last return is recent, or another return is to be expected.
+        """Whether a streak is still active: its last rejection is recent, or another is expected.
 
-        Another one is expected while the task still avoids this worker, or while an attempt of the owner is idle there.
+        Another is expected while the task still avoids this worker, or while one of the owner's attempts is idle there.
         """
         worker = self._registry.get(node_id)
         if worker is None or not worker.is_connected:
@@ -294,14 +295,13 @@ class Returns:
     # -- Placement -----------------------------------------------------------------------------------------------------
 
     def missed_by(self, task: Task) -> frozenset[int]:
-        """The workers that lack something that this task names, and that are not due for a probe."""
+        """Return the workers that are missing a prerequisite of this task and are not due for a probe."""
         search = self._search_of(task)
         if search is None:
             return NOBODY
         return self.without_program(task) | self._backoff.paused(task).intersection(search.misses)
 
     def without_program(self, task: Task) -> frozenset[int]:
-        """The workers that lack the program of this task."""
         search = self._search_of(task)
         if search is None:
             return NOBODY

@@ -1,9 +1,11 @@
-"""Starts the runs of schedules. The shell makes the tasks of a run, because that takes the checks of the API. They come
-back as Submitted and are written with the watermark of the schedule in one commit. So a leader that dies before that
-leaves nothing behind, and the next one starts the same run.
+"""Starts the runs of schedules.
 
-Each schedule has two *watermarks*, stored times that only grow: "ran" is its last run that started, and "dealt" its
-last run that either started or was left out.
+The I/O shell builds a run's tasks, because that requires the API's validation. They come back as a Submitted event and
+are written in the same commit as the schedule's watermark. A leader that dies before that commit leaves nothing behind,
+and the next leader starts the same run.
+
+Each schedule has two watermarks (stored times that only increase): "ran" is the last run that started, and "dealt" is
+the last run that was either started or skipped.
 """
 
 from __future__ import annotations
@@ -18,18 +20,18 @@ from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, 
 from taskd.protocol.messages import MetadataRow
 from taskd.scheduler.context import LeaderContext
 
-# A run that is later than this counts as missed. Shorter delays are normal: a change of leaders takes seconds.
+# A run more than this late counts as missed. Shorter delays are normal: a failover takes seconds.
 MISSED_S = 60.0
-AGAIN_S = 10.0  # The time between two tries to submit a run, for example while the cluster is full.
+AGAIN_S = 10.0  # between attempts to submit a run, e.g. while the cluster is full
 REASON_CHARS_MAX = 500
-AT_ONCE = 5  # Schedules that are handled in one turn. Finding the next time of a rare cron pattern takes milliseconds.
+AT_ONCE = 5  # finding the next match of a rare cron pattern takes milliseconds
 STUCK_S = 15.0  # A run that could not be submitted for this long is reported as a problem.
 
 Key = tuple[str, str]  # owner and name
 
 
 class StuckSchedule(Struct, frozen=True):
-    """A schedule that does not run, although no user has paused it."""
+    """A schedule that is not running even though no user paused it."""
 
     owner: str
     name: str
@@ -44,21 +46,20 @@ class Schedules:
         self._metadata = context.common.metadata
         self._next_cron_time = context.common.next_after
         self._by_key: dict[Key, tuple[MetadataRow, Schedule]] = {}
-        self._version = -1  # the version of the metadata from which the schedules were loaded
+        self._version = -1  # metadata version that the schedules were loaded from
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
-        self._asked_utc: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
+        self._asked_utc: dict[Key, float] = {}  # when a still-unsubmitted run was first requested
 
     def next_due_utc(self) -> float | None:
-        """When the next run is due, UTC."""
         return self._due.next()
 
     def stuck(self, now_utc: float) -> list[StuckSchedule]:
-        """The stuck schedules, which a user must fix, sorted by owner and name."""
+        """Return the schedules that need a user's attention, sorted by owner and name."""
         reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._by_key)}
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
     def _why_stuck(self, key: Key, now_utc: float) -> str:
-        """Why a schedule does not run although it should, for users. Empty if nothing is wrong."""
+        """Return a message explaining why a schedule is not running when it should, or "" if it is healthy."""
         row, schedule = self._by_key[key]
         if schedule.paused_because:
             return f"it was paused, because {schedule.paused_because}"
@@ -75,7 +76,7 @@ class Schedules:
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 
     def _reload(self, now_utc: float) -> None:
-        """Reload the schedules, which a client or a merge has changed."""
+        """Reload the schedules after a client or a merge changed them."""
         self._version = self._metadata.version
         rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
         for key in self._by_key.keys() - rows.keys():
@@ -88,7 +89,7 @@ class Schedules:
                 self._due.set(key, now_utc)  # `end_turn` then computes the real time.
 
     def _set_timer(self, key: Key) -> None:
-        """Set the timer to the first run that has neither started nor been left out."""
+        """Set the schedule's timer to its first run that was neither started nor skipped."""
         row, schedule = self._by_key[key]
         after_utc = max(schedule.since_utc, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
         due_utc = None if schedule.paused else schedule.next_after(after_utc, self._next_cron_time)
@@ -103,7 +104,7 @@ class Schedules:
         if self._version != self._metadata.version:
             self._reload(now_utc)
         for key in self._due.pop_due(now_utc, AT_ONCE):
-            # Compute the time again, because a merge may show that another leader has handled this run.
+            # Recompute the time, because a merge may show that another leader handled this run.
             self._set_timer(key)
             first_utc = self._due.get(key)
             if first_utc is not None and first_utc <= now_utc:
@@ -112,9 +113,9 @@ class Schedules:
                 self._asked_utc.pop(key, None)
 
     def _start_run(self, key: Key, at_utc: float, now: float) -> None:
-        """Ask the shell to submit the run that was due at `at_utc`. The request is repeated until it is answered.
+        """Ask the I/O shell to submit the run due at `at_utc`. The request is repeated until it gets a response.
 
-        Of several missed runs only the last one starts, or none if the schedule says so.
+        If several runs were missed, only the last is started, or none if the schedule says so.
         """
         row, schedule = self._by_key[key]
         now_utc = self._context.utc(now)
@@ -127,10 +128,10 @@ class Schedules:
         else:
             self._due.set(key, now_utc + AGAIN_S)
             self._asked_utc.setdefault(key, now_utc)
-            self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
+            self._context.outbox.after_durable(StartRun(run))  # By then the previous run's tasks are on disk.
 
     def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
-        """The time of the last run that is not after `now_utc`, by bisection. An earlier run was at `low_utc`."""
+        """Bisect for the last run time at or before `now_utc`. `low_utc` is a known earlier run time."""
         high_utc = now_utc
         while (next_utc := schedule.next_after(low_utc, self._next_cron_time)) is not None and next_utc <= now_utc:
             middle_utc = schedule.next_after((next_utc + high_utc) / 2, self._next_cron_time)
@@ -141,10 +142,10 @@ class Schedules:
                 high_utc = (next_utc + high_utc) / 2
         return low_utc
 
-    # -- The outcome of a run ------------------------------------------------------------------------------------------
+    # -- Run outcomes --------------------------------------------------------------------------------------------------
 
     def should_start(self, run: ScheduledRun) -> bool:
-        """Whether a run is still to be started: its schedule may have changed, or the run was started already."""
+        """Whether a run should still be started: its schedule is unchanged and the run was not already handled."""
         known = self._by_key.get((run.owner, run.name))
         is_current = known is not None and known[0].commit_id == run.commit_id
         return is_current and not (
@@ -166,9 +167,9 @@ class Schedules:
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _mark_dealt(self, run: ScheduledRun, now: float, reason: str = "") -> None:
-        """Raise the "dealt" watermark to this run, and set the timer for the next.
+        """Raise the "dealt" watermark to this run, and set the timer for the next one.
 
-        `reason` says why a run was left out.
+        `reason` explains why the run was skipped, if it was.
         """
         value = reason[:REASON_CHARS_MAX].encode()
         self._metadata.raise_watermark(

@@ -1,7 +1,7 @@
-"""Finds work that makes no progress although no error was reported. These queries change nothing. They read the heads
-of class queues and the open attempts, never a whole backlog. Times are UTC seconds.
+"""Detects work that is making no progress even though no error was reported.
 
-A *parent* is a running task that has submitted other tasks, its *children*.
+These queries are read-only. They inspect class queue heads and open attempts, never the whole backlog. Times are UTC
+seconds.
 """
 
 from __future__ import annotations
@@ -22,15 +22,17 @@ from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.util.formats.natural_order import natural_key
 
 STALLED_S = 15.0
-QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.
-CLASS_QUEUES_MAX = 32  # Class queues that are compared with each free worker: oldest first, parked queues last.
+QUIET_S = 5.0  # after a task finishes, how long the next one gets to start and be reported
+CLASS_QUEUES_MAX = 32  # class queues checked against each free worker: oldest first, parked queues last
 IDLE_RESERVATION_S = 600.0
-RETURNING_S = PAUSE_S_MAX  # Returns during a shorter time are ordinary, for example when the leader changes.
+RETURNING_S = PAUSE_S_MAX  # shorter streaks are normal, e.g. during a failover
 
 
 class Deadlock(Struct, frozen=True):
-    """Child tasks cannot start, because their running parents hold all the capacity that the children could use. The
-    leader cannot see whether a parent really waits. A parent that only computes ends by itself."""
+    """Child tasks that cannot start because their running parents hold all the capacity they could use.
+
+    The leader cannot tell whether a parent is really waiting. One that is only computing will finish on its own.
+    """
 
     task: bytes  # the child that has waited longest
     owner: str
@@ -41,24 +43,26 @@ class Deadlock(Struct, frozen=True):
 
 
 class StalledTask(Struct, frozen=True):
-    """A task that gets nowhere on one worker."""
+    """A task that is making no progress on a worker."""
 
     task: bytes
     owner: str
     since_utc: float
     node_id: int
     worker: str
-    # not_sent: the leader does not hand it out, although the worker has capacity and no rule explains that.
-    # not_begun: the worker has the task and capacity, and reports nothing about it.
-    # idle: its phase makes no progress. store_full: its results wait for room. returned: the worker keeps returning it.
+    # not_sent: the leader is not dispatching it, although the worker has capacity and no rule blocks it.
+    # not_begun: the worker has the task and capacity, but reports nothing about it.
+    # idle: its current phase is making no progress.
+    # store_full: its results are waiting for free space in the file store.
+    # returned: the worker keeps rejecting it.
     symptom: Literal["not_sent", "not_begun", "idle", "store_full", "returned"]
-    detail: str = ""  # what the worker has reported; only for users who may read the task
+    detail: str = ""  # reported by the worker; show only to users who may read the task
 
 
 class IdleReservation(Struct, frozen=True):
-    """A reservation keeps slots of a worker idle, while other tasks wait for them."""
+    """A reservation that keeps a worker's slots idle while other tasks wait for them."""
 
-    task: bytes  # the id of the task that holds the reservation
+    task: bytes  # ID of the task that holds the reservation
     owner: str
     since_utc: float
     node_id: int
@@ -69,7 +73,7 @@ class IdleReservation(Struct, frozen=True):
 
 
 def find_deadlocks(leader: Leader) -> list[Deadlock]:
-    """For each owner, the deadlock of the child that has waited longest. The oldest deadlock comes first."""
+    """Return each owner's deadlock with the longest-waiting child, oldest first."""
     parents = _waiting_parents(leader)
     if not parents:
         return []
@@ -82,7 +86,7 @@ def find_deadlocks(leader: Leader) -> list[Deadlock]:
 
 
 def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[SchedulingClass, Task]:
-    """For each scheduling class, one child of these parents that waits in the queue or at a worker."""
+    """Return one child of these parents per scheduling class that is queued on the leader or on a worker."""
     children: dict[SchedulingClass, Task] = {}
     for class_queue in leader.task_cache.queue.class_queues():
         child = class_queue.first() if class_queue.scheduling_class.has_parent else None
@@ -98,12 +102,12 @@ def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[Schedu
 
 
 def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
-    """The deadlock that keeps this ready or assigned task from starting, if any does."""
+    """Return the deadlock that prevents this ready or assigned task from starting, if any."""
     return _deadlock_of(leader, task, _waiting_parents(leader)) if task.spec.parent else None
 
 
 def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
-    """The parents that may be blocked, by id: they have unfinished children, and no descendant that is doing work."""
+    """Return the possibly blocked parents, by ID: those with unfinished children and no descendant doing work."""
     parents = {task.id: task for worker in leader.registry for task in leader.rules.parents.running_on(worker)}
     if not parents:
         return parents
@@ -117,13 +121,13 @@ def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
 
 
 def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
-    """Whether the task names one of these parents, and has the same owner."""
+    """Whether the task's parent is in `parents` and has the same owner."""
     parent = parents.get(task.spec.parent)
     return parent is not None and parent.spec.owner == task.spec.owner
 
 
 def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
-    """The deadlock of this child, if these waiting parents fill its queue or limit, or all suitable workers."""
+    """Return this child's deadlock, if `parents` exhaust its queue, its limit or all suitable workers."""
     settings = leader.policy.queues.get(child.spec.queue)
     if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
@@ -140,9 +144,9 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
 
 
 def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents that fill the queue, limit or `user_max` which stops this scheduling class.
+    """Return the parents that exhaust the queue, limit or `user_max` blocking this scheduling class.
 
-    Empty if nothing stops the class, or if any other task holds a part of the limit, because that task will free it.
+    Empty if nothing blocks the class, or if any other task holds part of the limit and so will eventually release it.
     """
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
@@ -161,8 +165,10 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
 
 
 def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents that run on the workers that could run this scheduling class. Empty if a task of the class fits next
-    to the parents on any of these workers."""
+    """Return the parents running on the workers that could run this scheduling class.
+
+    Empty if a task of the class would fit alongside the parents on any of those workers.
+    """
     holders: list[Task] = []
     for worker in leader.registry:
         if worker.may_take and worker.could_run(scheduling_class):
@@ -173,11 +179,11 @@ def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, pare
     return holders
 
 
-# -- Tasks that get nowhere --------------------------------------------------------------------------------------------
+# -- Stalled tasks -----------------------------------------------------------------------------------------------------
 
 
 def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
-    """For each worker and owner, at most one task that gets nowhere."""
+    """Return at most one stalled task per worker and owner."""
     workers = [worker for worker in leader.registry if worker.may_take] if leader.is_handing_out else []
     found = (
         *_not_handed_out(leader, workers, now_utc),
@@ -189,7 +195,7 @@ def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
 
 
 def _without_progress(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
-    """Yield the attempts whose setup or upload of results has made no progress for IDLE_S_MAX."""
+    """Yield the attempts whose setup or result upload has made no progress for IDLE_S_MAX."""
     for worker in leader.registry:
         if not worker.is_connected:
             continue
@@ -209,8 +215,7 @@ def _without_progress(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
 
 
 def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
-    """Yield a task for each worker that keeps returning an owner's tasks, or is known to lack something that they
-    need."""
+    """Yield a task for each worker that keeps rejecting an owner's tasks or is known to be missing a prerequisite."""
     for (node_id, owner), streak in leader.rules.returns.streaks.items():
         if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
             name = leader.registry.name_of(node_id)
@@ -218,8 +223,8 @@ def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
 
 
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
-    """Yield tasks that have been queued for long, although a worker has room and no rule or limit stops them."""
-    # Placement will ask these workers in a moment in any case.
+    """Yield tasks that have been queued for too long although a worker has capacity and nothing blocks them."""
+    # Placement is about to try these workers anyway.
     pending = leader.registry.with_new_capacity.keys() | leader.rules.kept_free.keys()
     free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
     if not free:
@@ -237,7 +242,7 @@ class _QueueHead(NamedTuple):
 
 
 def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
-    """Yield the first task of each class queue, if it has waited for STALLED_S and no limit stops it."""
+    """Yield the first task of each class queue if it has waited for STALLED_S and no limit blocks it."""
     queue = leader.task_cache.queue
     heads = [_QueueHead(each, task) for each in queue.class_queues() if (task := each.first()) is not None]
     heads.sort(key=lambda head: (head.class_queue.parked_by is not None, head.task.changed_s))
@@ -248,17 +253,17 @@ def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
         if queue.is_kept_back(scheduling_class) or leader.policy.stopped_by(scheduling_class) is not None:
             continue
         if head.class_queue.parked_by is not None and leader.registry.with_new_capacity:
-            continue  # An attempt has just ended, or a worker has just arrived.
+            continue  # An attempt just finished, or a worker just joined.
         yield head
 
 
 def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
-    """Yield tasks that a worker received long ago and has room for, but has not started."""
+    """Yield tasks that a worker received long ago and has capacity for, but has not started."""
     for worker in workers:
         if now_utc - max(worker.reported_utc, worker.seen_utc) < QUIET_S:
             continue
         if worker.foreign_attempts:
-            continue  # Attempts of another leader may fill the slots. They are a problem of their own.
+            continue  # Another leader's attempts may be filling the slots. That is a separate problem.
         # The oldest assigned task, because a worker starts tasks in order.
         task = next(iter(worker.not_begun), None)
         if task is None or now_utc - task.changed_s < STALLED_S:
@@ -272,7 +277,7 @@ def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[Stalled
 
 
 def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservation]:
-    """The reservations that have kept waiting tasks from free slots for IDLE_RESERVATION_S."""
+    """Yield the reservations that have kept waiting tasks out of free slots for IDLE_RESERVATION_S."""
     for worker, reservation in leader.rules.reservations.by_worker.items():
         holder = reservation.holder
         since_utc = reservation.idle_since_utc

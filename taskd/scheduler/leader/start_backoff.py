@@ -28,7 +28,7 @@ class _Backoff(Struct):
 
 
 class StartBackoff:
-    """The pauses of one term."""
+    """Start backoff state for one term."""
 
     def __init__(self, task_cache: TaskCache) -> None:
         self._task_cache = task_cache
@@ -38,13 +38,13 @@ class StartBackoff:
         self._now = 0.0  # the time of the last tick
 
     def key_of(self, task: Task) -> GroupKey:
-        """Return what to pause if this task cannot start: its group, or only the task if it is isolated or unique."""
+        """Return the key to pause if this task cannot start: its group, or its own ID if it is isolated or unique."""
         if task.id in self._used_at or self.has_own_needs(task):
             return task.id
         return group_of(task.id, task.spec)
 
     def has_own_needs(self, task: Task) -> bool:
-        """Return whether a task may need other things from a worker than the rest of its group."""
+        """Whether a task's prerequisites may differ from those of the rest of its group."""
         spec = task.spec
         if spec.entry is None:
             return bool(spec.cwd or spec.secrets or spec.files)
@@ -54,7 +54,7 @@ class StartBackoff:
         return (spec.argv[:1], spec.cwd, spec.secrets) != (array.spec.argv[:1], array.spec.cwd, array.spec.secrets)
 
     def isolate(self, task: Task, now: float) -> None:
-        """Give a task pauses of its own from now on, so that it cannot hold up its group."""
+        """Back off this task separately from now on, so that it cannot block its group."""
         self._used_at[task.id] = now
 
     def paused(self, task: Task) -> frozenset[int]:

@@ -1,4 +1,4 @@
-"""Reads sweeps from the disk, for the leader's decisions about dependencies and purges."""
+"""Reads sweeps from disk for the leader's dependency and purge decisions."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ STATES_AT_ONCE = 2000
 def read_arrays(
     context: LeaderContext, ids: list[bytes], then: Callable[[dict[bytes, TaskRow], float], None], now: float
 ) -> None:
-    """Call `then` with the current rows of all arrays in the sweeps of these arrays or entries.
+    """Call `then` with the current rows of every array in the sweeps that `ids` (arrays or array tasks) belong to.
 
-    First follow the links between arrays, until no new array appears. Then read all rows again in a single read,
-    because only the rows of the last read are known to be current.
+    Follows links between arrays until no new array appears, then rereads all rows in a single read, because only the
+    rows from the last read are known to be current.
     """
     known = dict.fromkeys(ids)  # an ordered set
 
@@ -30,7 +30,7 @@ def read_arrays(
         """Read these rows, and follow their links to further arrays."""
 
         def found(rows: dict[bytes, TaskRow], now: float) -> None:
-            """Read the newly linked arrays. When there are no more, read all rows together, and pass them on."""
+            """Read any newly linked arrays. Once there are none, reread all rows together and call `then`."""
             new = {array: None for row in rows.values() for array in linked_arrays(row) if array not in known}
             known.update(new)
             has_read_all_together = len(wanted) == len(known)
@@ -49,9 +49,9 @@ def read_arrays(
 def count_entries(
     context: LeaderContext, arrays: Iterable[TaskRow], then: Callable[[dict[bytes, int], float], None], now: float
 ) -> None:
-    """Call `then` with the number of entries that have a row, for each of these ended arrays.
+    """Call `then` with the number of materialized tasks in each of these finished arrays.
 
-    Only cancelled arrays need a read. Every other array has written all its entries.
+    Only cancelled arrays need a read; all others are fully materialized.
     """
     parts = list(map(SweepPart, arrays))
     counts = {part.id: count_of(part.array) for part in parts}
@@ -71,14 +71,14 @@ def count_entries(
 
 
 def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, float], None]) -> None:
-    """Call `then` with the state of a sweep whose arrays have ended, or with None if some of its rows are missing."""
+    """Call `then` with the state of a sweep whose arrays have finished, or with None if some rows are missing."""
     entries = _entries_to_check(sweep)
 
     def read(page: dict[bytes, SweepPart]) -> None:
-        """Read the states of one page of entries, and continue until an entry is missing or has not succeeded."""
+        """Read the states of one page of array tasks, continuing until a task is missing or unsuccessful."""
 
         def found(event: StatesRead, now: float) -> None:
-            """Report the sweep's state if this page decides it. Otherwise read the next page."""
+            """Report the sweep's state if this page determines it; otherwise read the next page."""
             unsuccessful = [
                 part for entry, part in page.items() if SUCCEEDED not in (part.row.state, event.states.get(entry))
             ]
@@ -95,9 +95,9 @@ def read_end(context: LeaderContext, sweep: Sweep, then: Callable[[int | None, f
 
 
 def _entries_to_check(sweep: Sweep) -> Iterator[tuple[bytes, SweepPart]]:
-    """Yield the entries whose states decide how a sweep has ended, each with its array.
+    """Yield the ID and array of each array task whose state determines the sweep's final state.
 
-    If an array has succeeded, one entry is enough to show that its purge has not begun.
+    If an array succeeded, one task is enough to show that its purge has not started.
     """
     for part in sweep.current:
         count = 1 if part.row.state == SUCCEEDED else None

@@ -1,7 +1,7 @@
-"""Where the leader's unfinished tasks are: in memory (in the ready queue or the timers), or only on disk.
+"""Tracks the leader's unfinished tasks, which are either in memory (ready queue or timers) or only on disk.
 
-If many tasks wait for a worker or for their time, most of them are only on disk. They are read when it is their turn,
-or when a client or a worker refers to them.
+When many tasks are queued or scheduled, most are only on disk. They are loaded when their turn approaches, or when a
+client or worker refers to them.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ from taskd.protocol.messages import TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.array_counts import ArrayCounts
 
-PAGES_AT_ONCE = 4  # Page reads in progress at the same time. Further class queues wait for the next read.
+PAGES_AT_ONCE = 4  # concurrent page reads; other class queues wait for the next read
 
 _DELAYED = (SCHEDULED, RETRYING)
 _WAITS = frozenset({QUEUED, WAITING, OPEN, DEFERRED, *_DELAYED})
 
 
 class TaskCache:
-    """All unfinished tasks. `window` bounds the waiting tasks in memory: those of each scheduling class, those that
-    wait for their time, and those that wait for other tasks."""
+    """All unfinished tasks.
+
+    The `window` setting limits how many waiting tasks stay in memory. It applies separately to each scheduling class,
+    to delayed tasks, and to tasks waiting on dependencies.
+    """
 
     def __init__(self, context: LeaderContext) -> None:
         window = context.settings.window
@@ -53,20 +56,19 @@ class TaskCache:
         self.timers = TaskTimers(window)
         self.array_counts = ArrayCounts()
         self.deferred: dict[bytes, Task] = {}  # see deferred_failures.py; never evicted
-        self.newly_deferred: dict[bytes, Task] = {}  # those that have not been reviewed yet
+        self.newly_deferred: dict[bytes, Task] = {}  # deferred tasks that have not been reviewed yet
         self._window = window
-        self._waiting: dict[bytes, None] = {}  # tasks in memory that wait for other tasks
+        self._waiting: dict[bytes, None] = {}  # in-memory tasks waiting on dependencies
         self._waiting_on_disk = PackedSet(ID_BYTES)
         self._context = context
         self._is_evicting = False
         self._page_read_count = 0  # page reads in progress
 
     def __len__(self) -> int:
-        """How many tasks are unfinished."""
         return self.counts.total
 
     def load(self, backlog: Backlog) -> list[Task]:
-        """Load unfinished tasks from the store. Returns the tasks that are in memory now."""
+        """Load unfinished tasks from the store, and return those that are now in memory."""
         tasks = [Task.from_row(row) for row in backlog.rows]
         for task in tasks:
             self.add(task)
@@ -86,8 +88,7 @@ class TaskCache:
         return tasks
 
     def _count_on_disk(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
-        """Count tasks that are only on disk. The tasks of one call are either all array entries, or all ordinary
-        tasks."""
+        """Count tasks that are only on disk. `timed_ids` must be either all array tasks or all standalone tasks."""
         self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
         if is_entry(due_of(timed_ids[:TIMED_ID_BYTES])[1]):
             for start in range(0, len(timed_ids), TIMED_ID_BYTES):
@@ -96,7 +97,7 @@ class TaskCache:
     # -- In memory -----------------------------------------------------------------------------------------------------
 
     def add(self, task: Task) -> None:
-        """Add an unfinished task to the memory, and to the ready queue or the timers."""
+        """Add an unfinished task to the cache, and to the ready queue or the timers."""
         self.tasks[task.id] = task
         self.counts.add(task.state, task.spec)
         if task.spec.entry is not None and is_entry(task.id):
@@ -108,7 +109,7 @@ class TaskCache:
             task.scheduling_class = self.queue.class_of(task.spec)
 
     def _index(self, task: Task) -> None:
-        """Add a task to the structure in which tasks of its state wait."""
+        """Add a task to the wait structure for its state."""
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
@@ -123,7 +124,7 @@ class TaskCache:
         self._set_deadline(task)
 
     def _set_deadline(self, task: Task) -> None:
-        """Set the deadline of a task that has not started. That includes a task that a worker gave back."""
+        """Set the deadline timer of a task that has not started, including one that a worker rejected."""
         deadline_utc = task.spec.deadline_utc
         if deadline_utc and not task.record.may_have_begun:
             self.timers.load_back(Due.TOO_LATE, task.id, deadline_utc)  # The task may have been only on disk.
@@ -142,7 +143,6 @@ class TaskCache:
             self.timers.clear(Due.TOO_LATE, task.id)
 
     def remove(self, task: Task) -> None:
-        """Forget a task."""
         if task.spec.entry is not None and is_entry(task.id):
             self.array_counts.remove_entry(task.id, task.state)
         elif task.spec.array is not None:
@@ -154,7 +154,7 @@ class TaskCache:
         self.counts.add(task.state, task.spec, -1)
 
     def move(self, task: Task, state: TaskState, now_utc: float) -> None:
-        """Change a task's state, and with it where the task waits. It leaves the memory when it has ended."""
+        """Change a task's state and reindex it. A finished task is dropped from the cache."""
         before = task.state
         if before in _WAITS:
             if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
@@ -174,15 +174,15 @@ class TaskCache:
             self._index(task)
 
     def take_newly_deferred(self) -> list[Task]:
-        """The tasks that have been deferred since the last call."""
+        """Return the tasks deferred since the last call."""
         tasks = list(self.newly_deferred.values())
         self.newly_deferred.clear()
         return tasks
 
     def isolate(self, task: Task) -> None:
-        """Give a call a process of its own from now on, and count it under the scheduling class that results.
+        """Run a call in a dedicated process from now on, and recount it under its new scheduling class.
 
-        Its attempt must still be open, and already released from its worker.
+        Its attempt must still be open, but already released from its worker.
         """
         self.counts.add(task.state, task.spec, -1)
         task.isolate()
@@ -191,12 +191,12 @@ class TaskCache:
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: evict tasks that are not needed soon, and read the tasks whose turn is near."""
+        """Evict tasks that are not needed soon, and load those that are. Called after each event loop iteration."""
         is_crowded = bool(self.queue.to_evict) or self.timers.is_crowded or len(self._waiting) > self._window
         if is_crowded and not self._is_evicting:
             self._is_evicting = True
             self._context.after_commit(self._evict)
-        # The number of reads is bounded, however many class queues there are.
+        # The number of reads is bounded regardless of the number of class queues.
         while self.queue.to_refill and self._page_read_count < PAGES_AT_ONCE:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
@@ -210,7 +210,7 @@ class TaskCache:
         self._context.read(lambda call: ReadRows(call, ids), then)
 
     def _evict(self, now: float) -> None:
-        """Evict tasks that are durable and whose turn is far off."""
+        """Evict durable tasks that are not needed soon."""
         self._is_evicting = False
         for task in self.queue.evict(self._is_durable):
             self.timers.evict(task.id)
@@ -248,7 +248,7 @@ class TaskCache:
         return task
 
     def _on_pages_read(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
-        """Put the tasks that were read from disk into memory, and into the heads of their class queues."""
+        """Add the tasks read from disk to the cache and to the heads of their class queues."""
         self._page_read_count -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:

@@ -1,7 +1,7 @@
-"""Stores the rows of workers, and forgets workers that stay away.
+"""Persists worker rows, and forgets workers that stay offline.
 
-An operator may forget a node that is away. A worker is forgotten automatically after a week away. If too many workers
-are away, the longest absent are forgotten earlier, because one worker key can register any number of ids.
+An operator can forget an offline node. A worker is forgotten automatically after a week offline. If too many are
+offline, those offline the longest are forgotten sooner, because one worker key can register any number of IDs.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from taskd.scheduler.disk.nodes import AWAY_MAX_S
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
 PRUNE_S = 3600.0
-SEEN_S = 86_400.0  # How often the row of a connected worker is written again.
+SEEN_S = 86_400.0  # how often a connected worker's row is rewritten
 AWAY_KEPT_MAX = 2000
-# How many absent workers are tolerated beyond the limit. Then the longest absent are forgotten together.
+# How far the limit may be exceeded before the excess offline workers are forgotten in one batch.
 AWAY_SURPLUS = 500
 
 
 class WorkerExpiry:
-    """Keeps the stored rows of workers and the registry in step."""
+    """Keeps the stored worker rows and the registry in sync."""
 
     def __init__(self, context: LeaderContext, registry: WorkerRegistry) -> None:
         self._context = context
@@ -34,7 +34,7 @@ class WorkerExpiry:
         self._outbox = context.outbox
 
     def remember(self, worker: KnownWorker, now: float) -> None:
-        """Write the row of a worker, and forget absent workers if there are far too many."""
+        """Write a worker's row, and prune offline workers if there are far too many."""
         self._write(worker)
         if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
             self.prune(now)
@@ -56,14 +56,14 @@ class WorkerExpiry:
     # -- Forgetting ----------------------------------------------------------------------------------------------------
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
-        """Forget a node that is away, a scheduler too."""
+        """Forget an offline node, which may be a worker or a scheduler."""
         problem = self._why_kept(event.node_id)
         if problem is None:
             self._forget([event.node_id], now)
         self._outbox.after_durable(Reply(event.call, problem))
 
     def _why_kept(self, node_id: int) -> TaskdError | None:
-        """The error that explains why this node cannot be forgotten; None if it can."""
+        """Return an error explaining why this node cannot be forgotten, or None if it can."""
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
@@ -83,7 +83,7 @@ class WorkerExpiry:
             self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
 
     def drop_former_workers(self, present: Iterable[msg.NodeInfo]) -> None:
-        """Stop waiting for the workers of nodes that have come back as schedulers only."""
+        """Drop idle workers whose nodes have reconnected without the worker role."""
         for node in present:
             worker = self._registry.get(node.node_id)
             if worker is None or "worker" in node.roles:
@@ -92,8 +92,7 @@ class WorkerExpiry:
                 self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
-        """Forget the workers that have been away for too long or are too many, and refresh the rows of connected
-        ones."""
+        """Forget workers that have been offline too long or exceed the limit, and refresh connected workers' rows."""
         now_utc = self._context.utc(now)
         away: list[KnownWorker] = []
         for worker in self._registry:
@@ -103,7 +102,7 @@ class WorkerExpiry:
                     self._write(worker)
             elif self._why_kept(worker.node_id) is None:
                 away.append(worker)
-        # A scheduler that is away may have the only copy of some tasks.
+        # An offline scheduler may have the only replica of some tasks.
         away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
         # Drained workers are kept longest.
         away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
@@ -115,9 +114,9 @@ class WorkerExpiry:
         self._forget(expired, now)
 
     def on_row_merged(self, node_id: int) -> None:
-        """Update the registry after a merge has changed or removed the row of this node.
+        """Update the registry after a merge changed or removed this node's row.
 
-        If the other leader has forgotten a worker that is connected or has tasks here, its row is written again.
+        If the other leader forgot a worker that is connected or has tasks here, its row is rewritten.
         """
         row = self._nodes.get(node_id)
         worker = self._registry.get(node_id)

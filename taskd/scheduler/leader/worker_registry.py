@@ -1,9 +1,9 @@
 """The leader's view of workers: which are connected, what they run, and how much capacity is free.
 
-A worker's *offer* lists its slots, resources, labels and handlers. A *closed* worker offers no slots at the moment, and
-*withheld* GPUs exist but are not on offer. A *delivery* is an attempt whose command has ended, and whose result files
-are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot. A *throttled*
-call is prefetched beyond the `max_concurrent` of its service, and takes no slot until an earlier call finishes.
+A worker's *offer* lists its slots, resources, labels and handlers. An unavailable worker temporarily offers no slots;
+unavailable GPUs exist but are not offered. A *delivery* is an attempt whose command has exited and whose result files
+are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot. A *throttled* call
+was prefetched beyond its service's `max_concurrent`, and takes no slot until an earlier call finishes.
 """
 
 from __future__ import annotations
@@ -46,11 +46,14 @@ PREFETCH_TASK_S_MAX = 1.0
 COMMAND_OVERHEAD_S = 0.005  # A command holds its slot about this much longer than its measured duration.
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
-DECLARATIONS_MAX = 10_000  # Service types whose last declaration the leader remembers.
+DECLARATIONS_MAX = 10_000  # Number of service types whose latest declaration is cached.
 
 
 def bounded(offer: Offer) -> Offer:
-    """An offer with each type once. Schemas beyond the limit are left out: then only the worker checks params."""
+    """Deduplicate an offer's handlers by type, and drop schemas beyond the size limit.
+
+    Without a schema, only the worker validates params.
+    """
     handlers = []
     size = 0
     for handler in {handler.type: handler for handler in offer.handlers}.values():
@@ -60,57 +63,57 @@ def bounded(offer: Offer) -> Offer:
 
 
 class KnownWorker:
-    """One worker: what it offers and which attempts it was given and has not finished."""
+    """A worker as the leader sees it: its offer and its unfinished attempts."""
 
     def __init__(self, node_id: int, name: str, registry: WorkerRegistry) -> None:
         self.node_id = node_id
         self.name = name
         self.info: NodeInfo | None = None
         self.is_connected = False  # whether the worker has registered on a connection that is still open
-        self.drain_reason: str | None = None  # why the worker is drained; None if it may get tasks
+        self.drain_reason: str | None = None  # None if the worker is not drained
         self.offer = NOTHING_OFFERED
         # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
         self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
-        self.services: dict[str, ServiceInfo] = {}  # by type, unless they are draining
-        self._limiting_services: dict[str, ServiceInfo] = {}  # those whose `max_concurrent` is below the slots
-        self._service_calls: dict[str, int] = {}  # the assigned calls of those, by service name
+        self.services: dict[str, ServiceInfo] = {}  # by type; excludes draining services
+        self._limiting_services: dict[str, ServiceInfo] = {}  # services with `max_concurrent` < slots
+        self._service_calls: dict[str, int] = {}  # assigned calls to the limiting services, by service name
         self._throttled_count = 0
-        self.refused_kinds = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
-        self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
-        self.deliveries: dict[bytes, Task] = {}  # those whose command has ended. They take no slot and no resources.
-        self.notifying = 0  # how many of the assigned tasks have the type `notify`
-        self.slot_parts: dict[str, int] = {}  # by type of a concurrent handler: the parts of a slot for one call
-        self._concurrent_calls = 0  # how many of the assigned tasks share slots
+        self.refused_kinds = 0  # the kinds of tasks that it rejects (see tasks/worker_refusals.py)
+        self.assigned: dict[bytes, Task] = {}  # in assignment order
+        self.deliveries: dict[bytes, Task] = {}  # assigned tasks that are only uploading; they use no slot or resources
+        self.notifying = 0  # assigned tasks of type `notify`
+        self.slot_parts: dict[str, int] = {}  # parts of a slot per call, by concurrent handler type
+        self._concurrent_calls = 0  # assigned tasks that share slots
         self._concurrent_parts = 0
         self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
-        # Its adoptable commands while it is connected, open or not. Each has its start on the leader's clock
-        # (Node.awake), or None if it is not running.
+        # The worker's adoptable commands (open or not) while it is connected. Each maps to its start time on the
+        # leader's clock (Node.awake), or None if it is not running.
         self.commands: dict[AttemptKey, float | None] = {}
         self.pending_results: set[AttemptKey] = set()  # announced by its registration, or due after a Cancel
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_utc = 0.0  # when the worker was last connected
-        self.reported_utc = 0.0  # when the worker last reported the end of attempts
-        self.advanced_utc = 0.0  # when a task last took a free slot there, or left a slot
-        self.last_end_utc = 0.0  # when the last attempt that has run there ended, by the worker's clock
+        self.reported_utc = 0.0  # when the worker last reported finished attempts
+        self.advanced_utc = 0.0  # when a task last took or released one of its slots
+        self.last_end_utc = 0.0  # when its last started attempt finished, by the worker's clock
         self.sole_task: Task | None = None  # an assigned task that needs the whole machine
-        self.has_stopped = False  # whether the worker disconnected in an orderly way
-        self.lost_at = -inf  # when it last disconnected, or this term began without it; monotonic
-        self.has_lost_commands = False  # Running commands were declared lost during its absence (see outages.py).
+        self.has_stopped = False  # whether the worker shut down cleanly
+        self.lost_at = -inf  # monotonic time of its last disconnect, or the term start if it has not connected
+        self.has_lost_commands = False  # running commands were declared lost while it was offline (see outages.py)
         self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
-        self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
-        self._cpus_per_slot = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
-        self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
+        self.usage: Usage | None = None  # measured machine usage; for display only
+        self._cpus_per_slot = 0  # one slot's share of the CPUs; the default for tasks that request none
+        self._with_more_cpus: set[bytes] = set()  # task IDs
         self._held_devices: dict[AttemptKey, DeviceNames] = {}  # as the worker last reported them
-        self._device_layout: DeviceLayout | None = None  # a cache; None after each change
-        self._groups: frozenset[GroupKey] | None = None  # likewise
+        self._device_layout: DeviceLayout | None = None  # cache; reset on every change
+        self._groups: frozenset[GroupKey] | None = None  # cache; reset on every change
         self._registry = registry
         self._with_new_capacity = registry.with_new_capacity
         self._policy = registry.policy
 
     def on_registered(self, info: NodeInfo, offer: Offer, now_utc: float) -> None:
-        """Note that the worker has registered, on a new or an existing connection."""
+        """Record that the worker registered, on a new or existing connection."""
         self.info = info
         self.name = info.name
         self.is_connected = True
@@ -121,7 +124,7 @@ class KnownWorker:
         self.set_offer(offer)
 
     def on_disconnected(self, now_utc: float, *, has_stopped: bool) -> None:
-        """Note that the connection has closed. The worker's attempts stay counted until they are declared lost."""
+        """Record a disconnect. The worker's attempts stay counted until they are declared lost."""
         self.is_connected = False
         self.seen_utc = now_utc
         self.has_stopped = has_stopped
@@ -131,12 +134,12 @@ class KnownWorker:
         self._policy.totals = {}
 
     def drain(self, reason: str | None) -> None:
-        """Give the worker no new tasks, for this reason. None resumes the worker."""
+        """Stop assigning new tasks to the worker, or resume it if `reason` is None."""
         self.drain_reason = reason
         self._with_new_capacity[self.node_id] = self
 
     def set_offer(self, offer: Offer) -> None:
-        """Apply a new offer. The worker's attempts are counted again, because a slot's share may have changed."""
+        """Apply a new offer, and recount the worker's attempts because the per-slot CPU share may have changed."""
         cpus_before = self.offer.capacity.get("cpus", 0)
         share_before = self._cpus_per_slot
         offer = bounded(offer)
@@ -152,7 +155,7 @@ class KnownWorker:
         self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset((*offer.types, *(handler.type for handler in offer.handlers), *offer.services_by_type()))
         self._set_services(offer)
-        if not offer.closed:  # The tasks of a closed worker keep their share.
+        if not offer.closed:  # Tasks on an unavailable worker keep their share.
             self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
             self._with_more_cpus = set(self.assigned)
@@ -173,7 +176,7 @@ class KnownWorker:
             if type not in before or (before[type].name, before[type].retries) != (service.name, service.retries):
                 self._registry.declare(type, service)
         draining = [service for service in offer.services if service.state == "draining"]
-        for service in draining:  # A new leader may first meet a service during its deployment.
+        for service in draining:  # A new leader may first see a service while it is being deployed.
             for type in service.types:
                 if self._registry.declaration_of(type) is None:
                     self._registry.declare(type, service)
@@ -184,7 +187,7 @@ class KnownWorker:
         self._throttled_count = 0
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
-        """Apply the commands of a registration that arrived at `awake_now`."""
+        """Record the adoptable commands from a registration that arrived at `awake_now`."""
         self.commands = {it.key: None if it.ran_s is None else awake_now - it.ran_s for it in commands}
 
     def on_cancel_sent(self, key: AttemptKey) -> None:
@@ -193,7 +196,7 @@ class KnownWorker:
         self.pending_results.add(key)
 
     def on_command_progressed(self, report: AttemptStarted, awake_now: float) -> None:
-        """Record that an adoptable command has started, or has exited and uploads its results."""
+        """Record that an adoptable command has started, or has exited and is uploading its results."""
         if report.progress is not None and report.progress.is_delivery:
             self.commands[report.key] = None
         elif report.started_utc and self.commands.get(report.key) is None:
@@ -213,7 +216,7 @@ class KnownWorker:
         return self._device_layout
 
     def could_run(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether the worker could run tasks of this class when it is idle and open."""
+        """Whether the worker could run tasks of this class if it were idle and available."""
         offer = self.offer
         if not self._accepts(scheduling_class):
             return False
@@ -229,16 +232,17 @@ class KnownWorker:
         return all(matches(constraint, offer.labels) for constraint in scheduling_class.constraints)
 
     def could_run_later(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether the worker could run tasks of this class once its withheld GPUs are on offer again.
+        """Whether the worker could run tasks of this class once all its GPUs are available again.
 
-        Rules that would give up work use this instead of `could_run`, because the GPUs are only missing for a while.
+        Rules that would abandon work use this instead of `could_run`, because the GPUs are only temporarily
+        unavailable.
         """
         offer = self.offer
         if not offer.withheld_because:
             return self.could_run(scheduling_class)
         if not self._accepts(scheduling_class):
             return False
-        # After a boot without a driver, the labels of the GPUs are still unknown.
+        # After booting without a driver, the GPU labels are not known yet.
         unknown = {GPU_MODEL_LABEL, GPU_MEMORY_LABEL} - offer.labels.keys()
         constraints = [constraint for constraint in scheduling_class.constraints if constraint.key not in unknown]
         has_enough = all(offer.full_capacity.get(name, 0) >= amount for name, amount in scheduling_class.needs)
@@ -253,23 +257,23 @@ class KnownWorker:
         return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
 
     def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether too few GPUs are left for such a task while some are withheld."""
+        """Whether too few GPUs remain for a task of this class while some are unavailable."""
         if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
-            return True  # Such a task expects the GPUs of its worker, and would silently compute without them.
+            return True  # An exclusive task expects its worker's GPUs, and would silently run without them.
         return self.offer.usable_gpus < dict(scheduling_class.needs).get("gpus", 0)
 
     def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
-        """Whether an exclusive task, which takes this whole worker, would hold more than one user may (`user_max`)."""
+        """Whether an exclusive task, which takes this whole worker, would exceed `user_max`."""
         return self._policy.is_too_large(exclusive, self.offer.full_capacity)
 
     @property
     def may_take(self) -> bool:
-        """Whether the worker may be given any tasks."""
+        """Whether the worker can be assigned tasks."""
         return self.is_connected and self.drain_reason is None and not self.offer.closed
 
     @property
     def slot_cpus(self) -> int:
-        """The cpus of a task that asks for none, in thousandths; 0 until the worker has offered slots."""
+        """The millicores given to a task that requests no CPUs; 0 until the worker has offered slots."""
         return self._cpus_per_slot
 
     @property
@@ -279,31 +283,31 @@ class KnownWorker:
         return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
 
     def parts_of(self, scheduling_class: SchedulingClass) -> int:
-        """The parts of a shared slot that a task of this class takes; 0 if it takes a whole slot."""
+        """Return the parts of a shared slot that a task of this class takes, or 0 if it takes a whole slot."""
         return 0 if scheduling_class.needs_own_process else self.slot_parts.get(scheduling_class.type, 0)
 
     def _fits_held_slots(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether a task of this class is a concurrent call for which a slot is already held."""
+        """Whether a task of this class is a concurrent call that fits in a slot already in use."""
         parts = self.parts_of(scheduling_class)
         return parts > 0 and slots_for(self._concurrent_parts + parts) == slots_for(self._concurrent_parts)
 
     def without_deliveries(self) -> Iterator[Task]:
-        """The assigned tasks that run, or are still to run."""
+        """Return the assigned tasks that are running or have yet to run."""
         return (task for task in self.assigned.values() if task.id not in self.deliveries)
 
     @property
     def groups(self) -> frozenset[GroupKey]:
-        """The groups of the assigned tasks that run, or are still to run."""
+        """The groups of the assigned tasks that are running or have yet to run."""
         if self._groups is None:
             self._groups = frozenset(group_of(task.id, task.spec) for task in self.without_deliveries())
         return self._groups
 
     def entries_of(self, array: bytes) -> list[Task]:
-        """The assigned tasks that are entries of this array."""
+        """Return the assigned tasks that belong to this array."""
         return [it for it in self.assigned.values() if it.spec.entry is not None and it.spec.entry.array == array]
 
     def is_at_delivery_bound(self, owner: str) -> bool:
-        """Whether this owner has to wait for results to be stored, before another task with `fetch` starts here."""
+        """Whether this owner's pending result uploads must finish before another task with `fetch` starts here."""
         if not self.deliveries:
             return False
         deliveries = ((task.spec.owner, task.progress) for task in self.deliveries.values())
@@ -321,7 +325,7 @@ class KnownWorker:
 
     @property
     def throttled(self) -> list[Task]:
-        """The assigned calls that wait for their service."""
+        """The assigned calls that are waiting for service capacity."""
         return self._beyond_service_capacity(self.without_deliveries()) if self._throttled_count else []
 
     def _beyond_service_capacity(self, tasks: Iterable[Task]) -> list[Task]:
@@ -335,22 +339,22 @@ class KnownWorker:
         return excess
 
     def saturated_service(self, type: str) -> ServiceInfo | None:
-        """The service of this type, if its `max_concurrent` keeps another call from starting."""
+        """Return the service for this type if it is at its `max_concurrent`, otherwise None."""
         service = self._limiting_services.get(type)
         is_saturated = service is not None and self._service_calls.get(service.name, 0) >= service.max_concurrent
         return service if is_saturated else None
 
     @property
     def at_work(self) -> list[Task]:
-        """The assigned tasks that occupy a slot, without the prefetched tasks that wait behind them."""
+        """The assigned tasks that occupy a slot, excluding prefetched tasks queued behind them."""
         waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
         in_slots = self.in_slots
         return in_slots[: len(in_slots) - waiting]
 
     @property
     def backlog(self) -> list[Task]:
-        """The prefetched tasks that wait for a slot, or for the capacity of their service."""
-        excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # A closed worker keeps no backlog.
+        """The prefetched tasks waiting for a slot or for service capacity."""
+        excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # 0 if the worker is unavailable
         return self.in_slots[-excess:] + self.throttled if excess > 0 else self.throttled
 
     @property
@@ -360,22 +364,22 @@ class KnownWorker:
 
     @property
     def not_begun(self) -> list[Task]:
-        """The assigned tasks of which the worker has reported neither a start nor a phase."""
+        """The assigned tasks for which the worker has reported neither a start nor a phase."""
         return [task for task in self.assigned.values() if task.state is ASSIGNED and task.progress is None]
 
     @property
     def begun(self) -> list[Task]:
-        """The tasks of which the worker has reported a start or a phase, apart from deliveries."""
+        """The tasks for which the worker has reported a start or a phase, excluding deliveries."""
         return [task for task in self.without_deliveries() if task.state is not ASSIGNED or task.progress is not None]
 
     @property
     def may_lack_cpus(self) -> bool:
-        """Whether tasks still run that started before the worker's cpus shrank. They keep more than is counted here."""
+        """Whether tasks from before the worker's CPU count shrank are still running, and so use more than counted."""
         return any(task.id in self._with_more_cpus for task in self.begun)
 
     @property
     def is_overcommitted(self) -> bool:
-        """Whether the worker was given more of some resource than it has, so that tasks wait there."""
+        """Whether the worker was assigned more of some resource than it has, so that tasks are queued on it."""
         if self._throttled_count:
             return True
         if any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items()):
@@ -383,15 +387,17 @@ class KnownWorker:
         return bool(self.offer.devices) and self.device_layout.has_waiting_tasks
 
     def could_start(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether a task of this scheduling class would start at once. Only for a worker that may take tasks."""
+        """Whether a task of this class would start immediately. The worker must be available."""
         if scheduling_class.is_notify:
             return self.could_run(scheduling_class) and self.notifying < NOTIFYING_MAX
         return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
 
     def load_with(self, scheduling_class: SchedulingClass) -> float:
-        """The load with one more task of this class: the highest used fraction of the slots, of a resource that the
-        task needs, or of the capacity of its service. Above 1 the task would wait at the worker. Only for a class that
-        the worker could run."""
+        """Return the worker's load with one more task of this class, which it must be able to run.
+
+        Load is the highest utilization among the slots, the resources that the task needs, and its service's capacity.
+        Above 1, the task would be queued on the worker.
+        """
         used = self.used
         offer = self.offer
         if self._concurrent_calls and self._fits_held_slots(scheduling_class):
@@ -399,7 +405,7 @@ class KnownWorker:
         load = (self.slots_taken + 1) / offer.slots
         if scheduling_class.takes_share and self._cpus_per_slot:
             cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
-            load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
+            load = cpus if cpus > load else load  # Several times faster than max(); runs twice per task.
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
             calls = (self._service_calls.get(service.name, 0) + 1) / service.max_concurrent
             load = calls if calls > load else load
@@ -410,7 +416,7 @@ class KnownWorker:
         return load
 
     def load_with_both(self, scheduling_class: SchedulingClass, waiting: SchedulingClass) -> float:
-        """As `load_with`, once a task of the class `waiting` has started too, and has used what it inherits."""
+        """Like `load_with`, but assuming that a task of class `waiting` also starts, using what it inherits."""
         others = self.amounts(waiting)
         inherited = self._inherited_by(waiting)
         load = (self.slots_taken + 2 - inherited["slots"]) / self.offer.slots
@@ -424,9 +430,9 @@ class KnownWorker:
         return load
 
     def load_for_reservation(self, waiting: SchedulingClass) -> float:
-        """As `load_with`, less what the task will inherit.
+        """Like `load_with`, but minus the resources that the task will inherit (see `_inherited_by`).
 
-        Tasks that are backfilled next to a reservation never raise this above 1, so they do not drive it away.
+        Tasks backfilled alongside a reservation never raise this above 1, so they do not make the reservation move.
         """
         inherited = self._inherited_by(waiting)
         if not inherited:
@@ -438,10 +444,10 @@ class KnownWorker:
         return load
 
     def _inherited_by(self, waiting: SchedulingClass) -> Counter[str]:
-        """The slots and resources, other than devices, that are certain to be freed before a task gets its devices.
+        """Return the slots and non-device resources guaranteed to be freed by the time `waiting` gets its devices.
 
-        A task that lacks a GPU cannot start until some GPU holders have finished. Nobody knows which, so this assumes
-        the fewest holders, and for each resource those that use the least of it.
+        A task that needs a GPU cannot start until some GPU holders finish. Which ones is unknown, so this assumes the
+        fewest holders and, for each resource, those that use the least of it.
         """
         inherited = Counter[str]()
         for resource, amount in waiting.needs:
@@ -457,19 +463,21 @@ class KnownWorker:
         return inherited
 
     def _fragmented_load(self, loads: DeviceLoads, resource: str, amount: int) -> float:
-        """A load above 1 if `amount` does not fit on the devices, however much is free in total. Otherwise 0."""
+        """Return a load above 1 if `amount` does not fit on the devices, regardless of the free total; otherwise 0."""
         shortfall = loads.shortfall(resource, amount)
         return 1 + shortfall / self.offer.capacity[resource] if shortfall else 0.0
 
     def shortfall(self, resource: str, amount: int) -> int:
-        """The least amount of a resource that the assigned tasks must free before `amount` fits."""
+        """Return the minimum amount of a resource that the assigned tasks must free before `amount` fits."""
         in_total = self.used.get(resource, 0) + amount - self.offer.capacity.get(resource, 0)
         on_devices = self.device_layout.loads.shortfall(resource, amount) if resource in self.offer.devices else 0
         return max(in_total, on_devices)
 
     def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
-        """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", "service
-        capacity", or names of resources."""
+        """Return what a task of this class would be missing if the worker ran only `tasks`.
+
+        Each item is "slots", "service capacity" or a resource name.
+        """
         if scheduling_class.is_notify:
             return []
         service = self._limiting_services.get(scheduling_class.type)
@@ -491,7 +499,7 @@ class KnownWorker:
         ]
 
     def one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
-        """These tasks, without those that take no slot or share the slot of an earlier one."""
+        """Return one task per occupied slot, dropping tasks that take no slot or share an earlier task's slot."""
         holders = []
         shared = 0
         throttled = set(self._beyond_service_capacity(tasks))
@@ -505,27 +513,26 @@ class KnownWorker:
         return holders
 
     def amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
-        """All resources that a task of this class takes on this worker."""
+        """Return all resources that a task of this class uses on this worker."""
         return {"cpus": self._cpus_per_slot, **dict(self.needs_of(scheduling_class))}
 
     def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
-        """The resources that a task of this class takes on this worker, apart from a slot's share of the cpus."""
+        """Return the resources that a task of this class uses on this worker, excluding the per-slot CPU share."""
         if not scheduling_class.is_exclusive:
             return scheduling_class.needs
         return tuple((dict(scheduling_class.needs) | {"cpus": self.offer.capacity.get("cpus", 0)}).items())
 
     @property
     def load_at_least(self) -> float:
-        """A lower bound of `load_with` for any class. Only for a worker that offers slots."""
+        """A lower bound on `load_with` for any class. The worker must offer slots."""
         return (self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots
 
     def has_room(self, load: float, limit: float) -> bool:
-        """Whether the worker may get a task that brings its load to `load`. `limit` is the `load_max` of the task's
-        class."""
+        """Whether the worker can take a task that raises its load to `load`, given the class's `load_max`."""
         return load <= limit and len(self.assigned) < ATTEMPTS_MAX
 
     def assign(self, task: Task) -> None:
-        """Count an attempt as given to this worker."""
+        """Count a task's attempt as assigned to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         self._groups = None
@@ -536,7 +543,7 @@ class KnownWorker:
         self._policy.count_attempt(task.scheduling_class, 1)
 
     def begin_delivery(self, task: Task) -> None:
-        """Free the slot and the resources of an attempt whose command has ended."""
+        """Free the slot and resources of an attempt whose command has exited and that is uploading its results."""
         if task.id in self.assigned and task.id not in self.deliveries:
             assert task.scheduling_class is not None
             self.release(task)
@@ -594,16 +601,19 @@ class KnownWorker:
 def is_short(scheduling_class: SchedulingClass) -> bool:
     """Whether tasks of this class are known to be short enough for prefetching.
 
-    A class whose results upload slowly does not qualify, because its tasks would run into the bound on deliveries.
+    A class with slow result uploads does not qualify, because its tasks would hit the delivery limit.
     """
     mean_s = scheduling_class.mean_s
     return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
 
 
 def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max: int) -> float:
-    """The load up to which a worker may be given tasks of this class. At 1 all tasks start at once. Each further unit
-    lets one task wait behind each running task. About `prefetch_s` of work may wait, so that no slot is idle while
-    results travel. No task waits while the duration is unknown or long, so that no other worker is idle."""
+    """Return the maximum load at which a worker may be assigned tasks of this class.
+
+    At 1, every task starts immediately. Each additional unit lets one task queue behind each running task. About
+    `prefetch_s` of work may be queued, so that no slot sits idle while results are in transit. Tasks of unknown or long
+    duration are never queued, so that other workers do not sit idle.
+    """
     mean_s = scheduling_class.mean_s
     if mean_s is None or not is_short(scheduling_class):
         return 1
@@ -614,17 +624,17 @@ def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max:
 
 
 class WorkerRegistry:
-    """All workers that the leader knows, by node id."""
+    """All workers known to the leader, by node ID."""
 
     def __init__(self, policy: SchedulingPolicy | None = None, *, trusts_workers: bool = False) -> None:
         self.policy = policy or SchedulingPolicy()
-        self.trusts_workers = trusts_workers  # whether workers are believed about who submitted a task
+        self.trusts_workers = trusts_workers  # whether to trust the submitter that a worker reports
         self._workers: dict[int, KnownWorker] = {}
-        self.under_disk_pressure: dict[int, KnownWorker] = {}  # by node id, as of their last offers
+        self.under_disk_pressure: dict[int, KnownWorker] = {}  # by node ID, as of their last offers
         # Workers that may have gained capacity since the last round.
         self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
-        # By type: the last declaration in this term, oldest first. It outlasts its instance, as during a deployment.
+        # The latest declaration of each type in this term, oldest first. Outlives its instance, e.g. in a deployment.
         self._declarations: dict[str, ServiceInfo] = {}
 
     def __iter__(self) -> Iterator[KnownWorker]:
@@ -637,12 +647,11 @@ class WorkerRegistry:
         return self._workers.get(node_id)
 
     def name_of(self, node_id: int) -> str:
-        """The name of a worker, or its node id if it was forgotten."""
+        """Return a worker's name, or its node ID if it was forgotten."""
         worker = self._workers.get(node_id)
         return worker.name if worker is not None else str(node_id)
 
     def get_or_add(self, node_id: int, name: str = "") -> KnownWorker:
-        """The worker with this node id. An unknown worker is added."""
         worker = self._workers.get(node_id)
         if worker is None:
             worker = self._workers[node_id] = KnownWorker(node_id, name or str(node_id), self)
@@ -656,11 +665,11 @@ class WorkerRegistry:
             del self._declarations[next(iter(self._declarations))]
 
     def declaration_of(self, type: str) -> ServiceInfo | None:
-        """The last declaration of a service type. If that was evicted, the one of any worker that still has it."""
+        """Return the latest declaration of a service type or, if it was evicted, that of any worker offering it."""
         return self._declarations.get(type) or next((it.services[type] for it in self if type in it.services), None)
 
     def count_totals(self) -> None:
-        """Add up what all workers offer. The shares of owners are fractions of these totals."""
+        """Sum the offers of all connected workers. Owner shares are fractions of these totals."""
         if not self.policy.totals:
             totals = Counter({"slots": 0})
             for worker in self:
@@ -687,7 +696,7 @@ class WorkerRegistry:
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def limit_holders(self) -> dict[str, Counter[str]]:
-        """For each limit, how many open attempts each owner has."""
+        """Return the number of open attempts per limit and owner."""
         found: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
             for task in worker.assigned.values():
@@ -696,21 +705,21 @@ class WorkerRegistry:
         return found
 
     def take_with_new_capacity(self) -> list[KnownWorker]:
-        """The workers that may have more capacity than when this was last called."""
+        """Return the workers that may have gained capacity since the last call."""
         grown = list(self.with_new_capacity.values())
         self.with_new_capacity.clear()
         return grown
 
     def remove(self, node_id: int) -> None:
-        """Forget a worker that is away and has no tasks."""
+        """Remove a worker. It must be offline and have no tasks."""
         self._workers.pop(node_id, None)
         self.with_new_capacity.pop(node_id, None)
         self.under_disk_pressure.pop(node_id, None)
 
     def load_row(self, row: NodeRow) -> None:
-        """Remember a worker from before the restart."""
+        """Restore a worker's state from its stored row."""
         worker = self.get_or_add(row.node_id, row.name)
-        worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
+        worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must retry it.
         worker.seen_utc = row.seen_utc
         worker.has_stopped = row.has_stopped
         worker.excused_until_utc = row.excused_until_utc

@@ -1,1 +1,1 @@
-"""How the rows of the leader reach its standbys."""
+"""Replication of the leader's rows to its standbys."""

@@ -1,12 +1,12 @@
-"""The rules for merging two versions of a task, written by leaders that did not know of each other.
+"""Rules for merging two versions of a task that were written concurrently by different leaders.
 
-Each part of a task has its own rule. Attempts are matched by their token, and the more advanced version wins. A request
-to cancel is kept if either version has it. Of two results the higher rank wins, and then the later commit. So versions
-can be merged in any order, and repeatedly, with the same result: the merge is a CRDT join. (Shapiro, Preguiça, Baquero,
-Zawirski: "Conflict-free Replicated Data Types", SSS 2011.)
+Each part of a task has its own rule. Attempts are matched by token, and the more advanced version wins. A cancel
+request is kept if either version has it. Between two results, the higher rank wins, then the later commit. The merge is
+therefore commutative, associative and idempotent: a CRDT join. (Shapiro, Preguiça, Baquero, Zawirski: "Conflict-free
+Replicated Data Types", SSS 2011.)
 
-Attempts are totally ordered, and only the last may stay open, even if it has ended. Rows cannot show which processes
-are alive, so this choice is provisional: leader/adoption.py corrects it.
+Attempts are totally ordered, and only the last may stay open, even if it has actually finished. Rows cannot show which
+processes are alive, so this choice is provisional; leader/adoption.py corrects it.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _Token = tuple[int, tuple[int, int, int], int]
 
 
 def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
-    """Merge two rows of one task into a row of the commit `commit_id`.
+    """Merge two rows of the same task into one row at `commit_id`.
 
     Raises:
-        msgspec.DecodeError: One of the rows is damaged.
+        msgspec.DecodeError: One of the rows is corrupt.
     """
     my_record = decode_record(mine.record)
     their_record = decode_record(theirs.record)
@@ -75,8 +75,8 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
 def _row_with_valid_spec(mine: TaskRow, theirs: TaskRow) -> TaskRow:
     """Choose the row whose spec the merged task keeps: ours, unless the rows have different Slurm job numbers.
 
-    If two leaders have accepted one job, each has given it a number. The client asked the second leader because the
-    first one did not answer, so the user knows the later number.
+    If two leaders accepted the same job, each assigned it a number. The client only tried the second leader because the
+    first did not respond, so the user knows the later number.
     """
     if mine.job_number == theirs.job_number or mine.owner != theirs.owner:
         return mine
@@ -101,7 +101,7 @@ def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
 
 
 def _unfinished_state(record: Record, further: int) -> TaskState:
-    """The state of a merged task that has not finished. `further` is the more advanced state of its two versions."""
+    """Return the state of an unfinished merged task. `furthest_state` is the more advanced of its two versions."""
     if (current := record.open_attempt) is not None:
         if record.cancel_wanted:
             return TaskState.CANCELLING
@@ -110,20 +110,19 @@ def _unfinished_state(record: Record, further: int) -> TaskState:
         return TaskState.DEFERRED
     if record.due_utc:
         return TaskState.RETRYING if record.attempts else TaskState.SCHEDULED
-    # Without attempts, one version may still wait for other tasks, or the task is an array.
+    # With no attempts, one version may still be waiting on dependencies, or the task is an array.
     return TaskState.QUEUED if record.attempts else TaskState(further)
 
 
 def _decision_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
-    """A sort key for the results of a task: success beats failure, cancellation and expiry; then the later commit
-    wins."""
+    """Sort key for task results: success beats failure, cancellation and expiry; then the later commit wins."""
     decided = record.decided or _NEVER
     # The last three fields only break ties, to make the order total.
     return _RANK[TaskState(row.state)], decided.rank(), row.state, row.finished_s, record.reason
 
 
 def _token(attempt: Attempt) -> _Token:
-    """The identity of an attempt, which is the same in all its versions."""
+    """Return an attempt's identity, which is the same in all its versions."""
     return attempt.number, attempt.term.rank(), attempt.lsn
 
 
@@ -163,8 +162,10 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """A sort key for versions of an attempt: open, closed by a merge, lost, and the same in each later generation. Any
-    other outcome comes from the worker, and ranks above all of these."""
+    """Sort key for versions of an attempt: open < closed by a merge < lost, within each generation.
+
+    Any other outcome was reported by the worker and ranks above all of these.
+    """
     outcome = attempt.outcome
     if outcome is None:
         return attempt.generation, 0

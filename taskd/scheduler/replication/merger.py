@@ -1,11 +1,11 @@
-"""Merges the rows that another scheduler has and we lack, while we claim and while we lead.
+"""Merges in the rows that another scheduler has and we do not, both during a claim and while leading.
 
-A row that was written with knowledge of our row replaces our row. Concurrent rows are merged by merge_rules.py. If we
-lack a task although our version vector covers its acceptance, we have purged the task, and its row is ignored. Pages
-are processed one at a time, so that each page is compared with the result of all earlier pages. Metadata
-is merged as a whole, with the last page (disk/metadata.py).
+A row that supersedes ours replaces it. Concurrent rows are merged by merge_rules.py. If we do not have a task even
+though our version vector covers its acceptance, we purged it, so its row is ignored. Pages are processed one at a time,
+so that each is compared with the result of all earlier pages. Metadata is merged as a whole with the last page
+(disk/metadata.py).
 
-A row is *unreplicated* if its scheduler's version vector does not cover it, as after an interrupted merge.
+A row is *unreplicated* if its scheduler's version vector does not cover it, e.g. after an interrupted merge.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class _Source(Struct, eq=False):
     node_id: int
     term: Term
     on_done: Callable[[float], None]
-    number: int = 1  # the number of the next expected page
-    metadata: dict[MetadataKey, MetadataRow] = {}  # of the pages so far
+    number: int = 1
+    metadata: dict[MetadataKey, MetadataRow] = {}  # accumulated from the pages so far
 
 
 class Merger:
@@ -44,17 +44,17 @@ class Merger:
     ) -> None:
         self._context = context
         self._outbox = context.outbox
-        self._follow_node = follow_node  # called with the id of each node whose row a merge has changed
-        # Receives the rows while we lead. None during a claim, when the rows go directly to the disk.
+        self._follow_node = follow_node  # called with the ID of each node whose row a merge changed
+        # Receives the rows while we lead. None during a claim, when rows are written directly to disk.
         self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
-        self._is_processing_page = False  # a page is being processed
-        self.leaves_unreplicated = False  # some rows that we took are not covered by a version vector
+        self._is_processing_page = False
+        self.leaves_unreplicated = False  # some merged rows are not covered by a version vector
 
     @property
     def is_busy(self) -> bool:
-        """Whether pages of another scheduler are still to come."""
+        """Whether more pages are expected from any scheduler."""
         return bool(self._sources)
 
     def expect_pages(self, sender: int, term: Term, on_done: Callable[[float], None]) -> None:
@@ -62,7 +62,7 @@ class Merger:
         self._sources[sender] = _Source(sender, term, on_done)
 
     def forget(self, sender: int) -> None:
-        """Stop expecting pages from `sender`. The rows that were already merged stay."""
+        """Stop expecting pages from `sender`. Rows already merged are kept."""
         source = self._sources.pop(sender, None)
         if source is not None:
             self.leaves_unreplicated = True
@@ -77,7 +77,7 @@ class Merger:
             self._process_next_page(now)
 
     def _process_next_page(self, now: float) -> None:
-        """Start on the next queued page, unless one is in progress: read our own rows of its tasks, then merge."""
+        """Start the next queued page unless one is in progress: read the local rows of its tasks, then merge."""
         if self._is_processing_page or not self._pages:
             return
         self._is_processing_page = True
@@ -87,7 +87,7 @@ class Merger:
         self._context.read_rows(ids, partial(self._merge_page, source, page), now, but=in_memory)
 
     def _merge_page(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
-        """Merge the rows of a page with our own, which are in memory or in `found`. Then apply the sender's purges."""
+        """Merge a page's rows with the local ones (in memory or in `stored_rows`), then apply the sender's purges."""
         if self._is_given_up(source):
             self._drop_page(now)
             return
@@ -112,15 +112,15 @@ class Merger:
         return self._sources.get(source.node_id) is not source
 
     def _drop_page(self, now: float) -> None:
-        """Skip a page of a sender that we gave up. Its rows must not be written now: the tasks may be in memory."""
+        """Skip a page from an abandoned sender. Its rows must not be written now: the tasks may be in memory."""
         self._is_processing_page = False
         self._process_next_page(now)
 
     def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
-        """Purge the tasks that the sender has purged, and then finish the page.
+        """Purge the tasks that the sender has purged, then finish the page.
 
-        The page lists all ids that the sender has in a range. If it once had one of our tasks in that range, and does
-        not list it, it has purged that task.
+        The page lists all IDs that the sender has in a range. If the sender once had one of our tasks in that range but
+        does not list it, it has purged that task.
         """
         outbox = self._outbox
         reconciler = self._reconciler
@@ -134,7 +134,7 @@ class Merger:
             self._context.read(lambda call: ReadIds(call, start), on_own_ids)
 
         def on_own_ids(event: IdsRead, now: float) -> None:
-            """Pick out our ids in the page's range that the sender does not list."""
+            """Select the local IDs in the page's range that the sender does not list."""
             nonlocal after
             ids = [task_id for task_id in event.ids if not page.until or task_id <= page.until]
             after = event.after if len(ids) == len(event.ids) else None
@@ -144,10 +144,7 @@ class Merger:
             self._context.read(lambda call: ReadRows(call, missing), purge_unlisted)
 
         def purge_unlisted(event: RowsRead, now: float) -> None:
-            """Purge the rows that the sender has purged.
-
-            Then read changed rows again, or continue with the next ids.
-            """
+            """Purge the rows that the sender has purged, then reread changed rows or continue with the next IDs."""
             if self._is_given_up(source):
                 self._drop_page(now)
                 return
@@ -166,7 +163,7 @@ class Merger:
             elif after is not None:
                 read_own_ids(now)
             else:
-                # Even if we had none of the purged tasks: other schedulers may have missed the purge.
+                # Record the purge even if we had none of its tasks: other schedulers may have missed it.
                 outbox.remember_purge(outbox.commit_id)
                 self._finish_page(source, page, now)
 
@@ -197,21 +194,21 @@ class Merger:
                 self._follow_node(node_id)
 
     def _on_last_page_durable(self, source: _Source, now: float) -> None:
-        """Report that the merge with this sender is complete, unless we have given it up meanwhile."""
+        """Report that the merge with this sender is complete, unless it was abandoned in the meantime."""
         if self._sources.get(source.node_id) is source:
             del self._sources[source.node_id]
             source.on_done(now)
 
-    # -- One row -------------------------------------------------------------------------------------------------------
+    # -- Merging a single row ------------------------------------------------------------------------------------------
 
     def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: VersionVector, now: float) -> None:
-        """Merge the sender's `row` with our row of the same task, by the rules at the top of this module."""
+        """Merge the sender's `row` with the local row of the same task (see the module docstring for the rules)."""
         if mine is None:
             accepted = decode_record(row.record).accepted
             if accepted is None or not self._outbox.version_vector.covers(accepted):
                 self._write(row, None, now)
             elif not self._outbox.version_vector.covers(row.commit_id):
-                self._outbox.repeat_purge(row.id)  # A standby may have taken this change from the other leader.
+                self._outbox.repeat_purge(row.id)  # A standby may have received this change from the other leader.
         elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
             pass  # Our row already includes their change.
         elif self._reconciler is None and theirs.covers(mine.commit_id):
@@ -230,7 +227,7 @@ class Merger:
             self._write(joined, mine, now)
 
     def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
-        """Store the result of a merge in place of `mine`. If that replaces the task's result, notify the clients."""
+        """Store a merged row in place of `local_row`, and notify clients if that replaces the task's result."""
         if mine is not None and mine.state >= TaskState.SUCCEEDED and _deciding_commit(mine) != _deciding_commit(row):
             self._announce_superseded(mine, row)
         if self._reconciler is not None:
@@ -247,11 +244,10 @@ class Merger:
 
 
 def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
-    """Whether a scheduler that lacks this task has purged it.
+    """Whether a scheduler that does not have this task has purged it.
 
-    This is the case if its version vector covers the task's last change. For an unfinished task, covering the
-    acceptance and all attempts is enough: the task has ended on that scheduler, and our only later change made the task
-    ready.
+    True if its version vector covers the task's last change. For an unfinished task, covering the acceptance and all
+    attempts is enough: the task finished on that scheduler, and our only later change was to make it ready.
     """
     if theirs.covers(row.commit_id):
         return True

@@ -1,8 +1,8 @@
-"""Sends another scheduler (a candidate, a leader or a standby) the rows that it lacks, page by page.
+"""Streams the rows that another scheduler (a candidate, leader or standby) is missing, page by page.
 
-The receiver lacks the rows that its version vector does not cover. These include our unreplicated rows, which may exist
-on no other node. If few rows are missing, RecentChanges knows their ids; otherwise the whole table is scanned. A page
-is sent only when the previous page is durable at the receiver, so that pages do not pile up.
+The receiver is missing the rows that its version vector does not cover. These include our unreplicated rows, which may
+exist on no other node. If only a few rows are missing, RecentChanges has their IDs; otherwise the whole table is
+scanned. For backpressure, a page is sent only once the previous one is durable at the receiver.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from taskd.scheduler.disk.reads import ReadEffect, Reads
 from taskd.scheduler.disk.version_vector import VersionVector
 
 PAGE_ROWS = 500
-# Bytes of rows of one kind in one message, unless a single row is larger. Far below the size limit of a frame.
+# Maximum bytes of rows of one kind per message, unless a single row is larger. Well below the frame size limit.
 PAGE_BYTES = 1 << 20
 
 
 class PageSender:
-    """All outgoing streams of pages, one for each receiver."""
+    """Manages the outgoing page streams, one per receiver."""
 
     def __init__(self, outbox: Outbox, reads: Reads) -> None:
         self._outbox = outbox
@@ -35,9 +35,9 @@ class PageSender:
         self._streams: dict[int, _Stream] = {}
 
     def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
-        """Start sending `receiver` the rows that it lacks, in answer to its message of `term`.
+        """Start sending `receiver` the rows that it is missing, in response to its message for `term`.
 
-        If the receiver may have missed a purge, it also gets the ids of all our tasks. All our rows must be durable.
+        If the receiver may have missed a purge, it is also sent all our task IDs. All our rows must be durable.
         """
         last_purge = self._outbox.last_purge
         must_send_ids = last_purge is not None and not theirs.covers(last_purge)
@@ -54,10 +54,10 @@ class PageSender:
         self._streams.pop(receiver, None)
 
     def on_page_taken(self, receiver: int, message: PageTaken) -> None:
-        """Send the next page, because the previous page is durable at the receiver.
+        """Send the next page, now that the previous one is durable at the receiver.
 
-        A duplicate acknowledgement is ignored. It can come from an earlier connection, whose pages had the same
-        numbers. Otherwise two reads would be in progress, and the second would overwrite the rows of the first.
+        Duplicate acknowledgments are ignored. One can come from an earlier connection whose pages had the same numbers,
+        and would start a second concurrent read that overwrites the rows of the first.
         """
         stream = self._streams.get(receiver)
         if stream is None or not stream.is_sent or (stream.term, stream.page_number) != (message.term, message.number):
@@ -66,7 +66,7 @@ class PageSender:
         self._advance(stream)
 
     def sent_count(self, receiver: int) -> int:
-        """The number of tasks sent to `receiver` so far; 0 if it has no stream."""
+        """Return the number of tasks sent to `receiver` so far, or 0 if it has no stream."""
         stream = self._streams.get(receiver)
         return stream.sent_count if stream is not None else 0
 
@@ -75,7 +75,7 @@ class PageSender:
     def _advance(self, stream: _Stream) -> None:
         """Send the next page of a stream, or start the read for it.
 
-        A stream has three parts: the rows of tasks, the ids of all tasks if a purge was missed, and the metadata.
+        A stream has three parts: task rows, all task IDs (if a purge was missed), and the metadata.
         """
         if stream.rows:
             self._send(stream, stream.take_rows())
@@ -97,7 +97,7 @@ class PageSender:
                 self._streams.pop(stream.receiver, None)
 
     def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
-        """Request a read, and call `then` with the answer unless the stream was stopped or replaced meanwhile."""
+        """Request a read, and call `then` with the result unless the stream has since been stopped or replaced."""
 
         def answered(event: Any, now: float) -> None:
             if self._streams.get(stream.receiver) is stream:
@@ -111,7 +111,7 @@ class PageSender:
         self._advance(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
-        """Send all our ids in one range, so that the receiver can tell which tasks in that range were purged."""
+        """Send all our IDs in one range, so that the receiver can detect which tasks in that range were purged."""
         after = stream.ids_sent_up_to
         until = event.ids[-1] if event.after is not None and event.ids else b""  # Empty: no upper bound.
         stream.ids_sent_up_to = until
@@ -147,13 +147,13 @@ class PageSender:
 
 
 class _Stream(Struct, eq=False):
-    """Pages for one receiver."""
+    """The state of the page stream to one receiver."""
 
     receiver: int
     term: Term
     theirs: VersionVector
     ours: tuple[CommitId, ...]
-    metadata: list[MetadataRow]  # as of `ours`; the rows that are still to be sent, after all tasks
+    metadata: list[MetadataRow]  # unsent rows as of `our_versions`; sent after all tasks
     must_send_ids: bool
     ids: list[bytes] | None  # tasks still to be read; None: scan the table
     page_number: int = 0
@@ -164,13 +164,13 @@ class _Stream(Struct, eq=False):
     ids_sent_up_to: bytes = b""
 
     def take_rows(self) -> tuple[TaskRow, ...]:
-        """The rows of the next page."""
+        """Remove and return the rows for the next page."""
         taken = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
         self.rows = self.rows[len(taken) :]
         return taken
 
     def take_metadata(self) -> tuple[MetadataRow, ...]:
-        """The metadata of the next page."""
+        """Remove and return the metadata for the next page."""
         taken = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
         self.metadata = self.metadata[len(taken) :]
         return taken

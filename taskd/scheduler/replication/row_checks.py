@@ -1,5 +1,6 @@
-"""Checks rows from another scheduler. A message with a row that no scheduler writes is refused as a whole, because such
-a row would crash the next leader.
+"""Validates rows received from another scheduler.
+
+A message with an invalid row is rejected as a whole, because that row would crash the next leader.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANC
 
 
 def first_problem(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> str:
-    """Describe the problem of the first invalid row. Return an empty string if all rows are valid."""
+    """Return an error message for the first invalid row, or "" if all rows are valid."""
     for node in metadata:
         if node.kind == "node" and not _is_valid_node(node):
             return f"the row of node {node.name!a} cannot be read"
@@ -31,7 +32,7 @@ def first_problem(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> s
 
 
 def _is_valid_node(row: MetadataRow) -> bool:
-    """Whether a node's row can be decoded, has no owner, and is named after the node's id."""
+    """Whether a node's row can be decoded, has no owner, and is named after the node's ID."""
     try:
         node_id = int(row.name) if row.is_removal else decode_node(row.value).node_id
     except (msgspec.DecodeError, ValueError):
@@ -40,7 +41,7 @@ def _is_valid_node(row: MetadataRow) -> bool:
 
 
 def _problem(row: TaskRow) -> str:
-    """What is wrong with the row of a task; empty if it is valid."""
+    """Return an error message for an invalid task row, or "" if it is valid."""
     try:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)

@@ -1,11 +1,11 @@
-"""The standby: follows one leader, and stores and acknowledges each of the leader's commits.
+"""The standby role: follows one leader, storing and acknowledging each of its commits.
 
     ATTACHING ──first page──▶ CATCHING_UP ──last page durable──▶ IN_SYNC
 
-Rows arrive in any order, in pages (missed changes) and in commits (current changes). Of two versions of a task, the
-version with the newer commit id wins. The standby's version vector advances only after the last page, because commits
-are missing until then. Rows that arrive earlier are unreplicated rows, which the next leader requests first.
-Metadata is never written earlier than the version vector that covers it: see disk/metadata.py.
+Rows arrive in any order, in pages (missed changes) and in commits (live changes). Of two versions of a task, the one
+with the newer commit ID wins. The version vector advances only after the last page, because commits are missing until
+then. Rows that arrive earlier are unreplicated, and the next leader requests them first. Metadata is never written
+before the version vector that covers it; see disk/metadata.py.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ class Stage(Enum):
 
 
 class Standby:
-    """Our copy of a leader's tasks."""
+    """Maintains this scheduler's replica of the leader's tasks."""
 
     def __init__(self, outbox: Outbox, sender: PageSender, metadata: MetadataTable) -> None:
         self.stage = Stage.IDLE
         self.term: msg.Term | None = None  # the term of the leader that we follow
-        self.in_sync_since: float | None = None  # since when we are in sync with the last leader that we followed
+        self.in_sync_since: float | None = None  # when we caught up with the last leader that we followed
         self._outbox = outbox
         self._page_sender = sender
         self._metadata = metadata
         self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
-        self._is_in_parts = False  # only a part of the last commit has arrived
-        # Changes that arrive while we catch up. Pages that were read earlier do not include them.
+        self._is_in_parts = False
+        # Changes streamed while catching up. Pages that were read earlier do not include them.
         self._covered_meanwhile: list[msg.CommitId] = []
         self._purged_meanwhile: set[bytes] = set()
-        self._metadata_meanwhile: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # each with its lsn
+        self._metadata_meanwhile: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # with its LSN
         self._metadata_of_pages: dict[msg.MetadataKey, msg.MetadataRow] = {}
-        self._metadata_of_parts: list[msg.MetadataRow] = []  # of the commit that has not arrived completely
-        # The commits that came last. The leader streams them while it writes them, so its own disk may lack them.
+        self._metadata_of_parts: list[msg.MetadataRow] = []
+        # The most recent commits. The leader streams commits while writing them, so they may not be on its disk yet.
         self._unconfirmed: tuple[msg.CommitId, ...] = ()
 
     def follow(self, term: msg.Term) -> None:
@@ -60,7 +60,7 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
-        """Start replication afresh. Once our own writes are durable, tell the leader which commits we have."""
+        """Restart replication. Once our local writes are durable, tell the leader which commits we have."""
         self.stage = Stage.ATTACHING
         self.in_sync_since = None
         self._page_number = 1
@@ -85,7 +85,6 @@ class Standby:
         self._outbox.after_durable(Continue(durable))
 
     def leave(self) -> None:
-        """Stop following the leader."""
         if self.term is not None:
             self._page_sender.stop(self.term.node_id)
         self.term = None
@@ -95,10 +94,9 @@ class Standby:
         return term == self.term and sender == term.node_id
 
     def leader_commits(self) -> list[msg.CommitId]:
-        """The commits that the leader is known to have on its disk; none unless we are in sync.
+        """Return the commits known to be durable on the leader; empty unless we are in sync.
 
-        These are our own commits, except those that came last: the leader streams a commit while it is still writing
-        it.
+        These are all our commits except the most recent, because the leader streams a commit while still writing it.
         """
         if self.stage is not Stage.IN_SYNC or self.term is None:
             return []
@@ -109,9 +107,9 @@ class Standby:
         return commit_ids
 
     def leader_has(self, commit_id: msg.CommitId) -> bool:
-        """Whether the leader is known to have this commit on its disk.
+        """Whether this commit is known to be durable on the leader.
 
-        That is true of all our commits while we are in sync, except those that came last, which it may still be
+        While we are in sync, that holds for all our commits except the most recent, which the leader may still be
         writing.
         """
         for last in self._unconfirmed:
@@ -120,20 +118,20 @@ class Standby:
         return self.stage is Stage.IN_SYNC and self._outbox.version_vector.covers(commit_id)
 
     def on_leader_idle(self) -> None:
-        """Note that the leader has all its commits on its own disk, as it reports with a hand-over."""
+        """Record that all of the leader's commits are durable on its disk, as it reports in a handover."""
         self._unconfirmed = ()
 
-    # -- What we have and the leader lacks -----------------------------------------------------------------------------
+    # -- Sending rows to the leader ------------------------------------------------------------------------------------
 
     def on_wanted(self, sender: int, message: msg.Wanted) -> None:
-        """Start sending the leader the rows that it lacks, at its request."""
+        """Start sending the leader the missing rows that it requested."""
         if self._is_of_leader(sender, message.term):
             self._page_sender.start(sender, message.term, VersionVector(message.version_vector))
 
-    # -- What the leader has -------------------------------------------------------------------------------------------
+    # -- Receiving rows from the leader --------------------------------------------------------------------------------
 
     def on_page(self, sender: int, page: msg.Page, now: float) -> None:
-        """Store and acknowledge a page of rows that we missed. With the last page, we are in sync."""
+        """Store and acknowledge a page of missed rows. After the last page, we are in sync."""
         if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
         if page.number != self._page_number:
@@ -147,7 +145,7 @@ class Standby:
         pages_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
             outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
-            # With each page, because this node may lead before the last one. It must then pass on these purges.
+            # Do this on every page: if this node becomes leader before the last one, it must propagate these purges.
             outbox.remember_purge(msg.CommitId(page.term, pages_lsn))
         if not page.is_last:
             if page.rows:
@@ -167,10 +165,9 @@ class Standby:
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def _write_metadata(self, pages_lsn: int) -> None:
-        """Replace our metadata with the leader's: that of the pages, plus the commits that were streamed since.
+        """Replace our metadata with the leader's: the pages' metadata plus the commits streamed since.
 
-        The pages reflect the commits up to `pages_lsn`. Nothing of ours is lost, because the leader has merged it
-        first.
+        The pages reflect commits up to `pages_lsn`. No local metadata is lost, because the leader merged it first.
         """
         rows = self._metadata_of_pages
         for lsn, row in self._metadata_meanwhile.values():
@@ -181,13 +178,13 @@ class Standby:
         self._metadata_meanwhile = {}
 
     def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
-        """Store a commit of the leader, or a part of a commit."""
+        """Store a commit, or part of one, streamed by the leader."""
         if not self._is_of_leader(sender, message.term):
             return
         outbox = self._outbox
         if self._streamed_lsn and message.lsn not in (self._streamed_lsn, self._streamed_lsn + 1):
             if message.lsn > self._streamed_lsn:
-                # A commit is missing, which cannot happen on an intact connection. Start again, to avoid a gap.
+                # A commit was skipped, which cannot happen on a healthy connection. Reattach to avoid a gap.
                 outbox.at_once(Log("error", "a commit of the leader is missing", {"lsn": self._streamed_lsn + 1}))
                 self._attach()
             return
@@ -220,7 +217,7 @@ class Standby:
             self._metadata_meanwhile.update((row.key, (message.lsn, row)) for row in metadata)
 
     def _send_when_durable(self, message: msg.PageTaken | msg.Replicated) -> None:
-        """Send `message` when everything so far is durable, unless we follow another leader by then."""
+        """Send `message` once all writes so far are durable, unless we follow a different leader by then."""
 
         def durable(now: float) -> None:
             if self.term == message.term:

@@ -1,9 +1,9 @@
-"""The leader's standbys: brings each standby up to date, streams every commit to it, and tracks acknowledgements.
+"""Tracks the leader's standbys: catches each one up, streams every commit to it, and tracks acknowledgments.
 
     MERGING ──its rows are merged──▶ CATCHING_UP ──its first Replicated after the last page──▶ IN_SYNC
 
-While any standby is in sync, replies wait until a standby has their commit. When the last standby is gone, replies wait
-a moment for it to return. After that they no longer wait, and each reply reports local durability.
+While any standby is in sync, replies wait until a standby has their commit. After the last standby disconnects, replies
+wait briefly for it to return. After that they stop waiting and report local durability.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from taskd.scheduler.replication.merger import Merger
 from taskd.scheduler.replication.page_sender import PAGE_BYTES, encoded_bytes, task_bytes
 
 PUT_OFF_S = 10.0
-EVERYTHING = 1 << 63  # The lsn that counts as acknowledged by a scheduler that shares our database.
+EVERYTHING = 1 << 63  # the acknowledged LSN of a scheduler that shares our database
 PART_ROWS = 2000
 
 
@@ -40,24 +40,24 @@ class StandbyStage(Enum):
 
 
 class StandbyView(Struct, frozen=True):
-    """A standby as the leader sees it. `lag_s`: for how long it has been behind."""
+    """A standby as the leader sees it. `lag_s` is how long it has been behind."""
 
     node_id: int
     stage: str
     lag_commits: int
     lag_s: float
-    given: int = 0  # tasks sent so far, while the standby catches up
+    given: int = 0  # during catch-up
 
 
 class _UnconfirmedCommits(Struct):
-    """Commits of other terms. A standby has them once it acknowledges `lsn`."""
+    """Commits from other terms. A standby has them once it acknowledges `lsn`."""
 
     lsn: int
     commit_ids: Sequence[msg.CommitId]
 
 
 class _Attached(Struct, eq=False):
-    """One attached standby."""
+    """Replication state of one attached standby."""
 
     info: msg.NodeInfo
     version_vector: VersionVector
@@ -65,13 +65,16 @@ class _Attached(Struct, eq=False):
     stage: StandbyStage = StandbyStage.MERGING
     acknowledged: int = 0
     behind_since: float | None = None
-    may_lead_at: float = 0.0  # no hand-over before this time, even if the standby has been in sync long enough
+    may_lead_at: float = 0.0  # earliest handover time, even if the standby has been in sync long enough
     confirmed: VersionVector = field(default_factory=VersionVector)  # the commits that it has acknowledged
     unconfirmed: deque[_UnconfirmedCommits] = field(default_factory=deque)
 
 
 class StandbyTracker:
-    """All attached standbys of one term. `merged` is called when a standby has sent all rows that we lacked."""
+    """The attached standbys for one term.
+
+    `on_merge_complete` is called once a standby has sent all rows that we were missing.
+    """
 
     def __init__(self, context: LeaderContext, merger: Merger, merged: Callable[[float], None]) -> None:
         self._context = context
@@ -84,17 +87,17 @@ class StandbyTracker:
         self._standbys: dict[int, _Attached] = {}
         self._expected: set[int] = set()  # standbys expected to follow us since we became leader
         self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
-        self.last_lsn = 0  # the lsn of the last commit that was streamed
-        self.last_joined_lsn = 0  # the open commit when a scheduler has last attached, or has given us its rows
+        self.last_lsn = 0  # LSN of the last streamed commit
+        self.last_joined_lsn = 0  # LSN of the open commit when a scheduler last attached or finished merging
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._stop_waiting_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
-        self._waiting_calls: deque[tuple[int, int]] = deque()  # calls that wait for all standbys, each with an lsn
+        self._waiting_calls: deque[tuple[int, int]] = deque()  # (call, LSN) pairs waiting for all standbys
 
     def expect(self, node_ids: Iterable[int], now: float) -> None:
-        """Let replies wait a moment for these connected schedulers, which are about to follow us.
+        """Make replies wait briefly for these connected schedulers, which are about to become standbys.
 
-        Without the wait, the first commits after a change of leaders would have no copy.
+        Otherwise the first commits after a failover would not be replicated.
         """
         if self._outbox.is_shared:
             return
@@ -104,13 +107,13 @@ class StandbyTracker:
         self._check_copies(now)
 
     def expect_nobody(self, now: float) -> None:
-        """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
+        """Handle having no other known scheduler connected: report local durability if none attaches in time."""
         self._stop_waiting_at = now + self._context.settings.copy_wait_s
 
     # -- Attached standbys ---------------------------------------------------------------------------------------------
 
     def attach(self, node: msg.NodeInfo, message: msg.Attach, now: float) -> None:
-        """A scheduler follows us: first merge the rows that we lack, then send the rows that it lacks."""
+        """Attach a standby: first merge the rows that we are missing, then send the rows that it is missing."""
         node_id = node.node_id
         self._page_sender.stop(node_id)
         self._merger.forget(node_id)
@@ -127,14 +130,14 @@ class StandbyTracker:
         self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
     def _on_merged(self, node_id: int, now: float) -> None:
-        """Continue after a standby's rows have been merged: notify the leader, and send the standby what it lacks."""
+        """After merging a standby's rows, notify the leader and start catching the standby up."""
         self.last_joined_lsn = self._outbox.lsn
         self._merged(now)
         if node_id in self._standbys:
             self._catch_up(node_id, now)
 
     def _catch_up(self, node_id: int, now: float) -> None:
-        """Start sending a standby the rows that it lacks. From now on it also receives each new commit."""
+        """Start sending a standby its missing rows. From now on it also receives every new commit."""
         standby = self._standbys[node_id]
         standby.stage = StandbyStage.CATCHING_UP
         standby.since = now
@@ -147,15 +150,15 @@ class StandbyTracker:
         self._page_sender.start(node_id, self._term, standby.version_vector)
 
     def on_peer_down(self, node_id: int, now: float, *, is_orderly: bool) -> None:
-        """Remove a scheduler that has disconnected, and store how far it had come.
+        """Remove a disconnected scheduler, and persist its replication progress.
 
-        If it was the last standby and did not leave in an orderly way, replies wait a moment for it to return.
+        If it was the last standby and did not shut down cleanly, replies wait briefly for it to return.
         """
         standby = self._standbys.pop(node_id, None)
         self._expected.discard(node_id)
         if standby is None:
             if not self._expected and not self._is_replicated:
-                self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting at once.
+                self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting immediately.
             return
         self._page_sender.stop(node_id)
         self._merger.forget(node_id)
@@ -166,7 +169,7 @@ class StandbyTracker:
         self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
 
     def remember_all(self, now: float) -> None:
-        """Record which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
+        """Persist which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
         for node_id in self.in_sync:
             self._store_row_of(self._standbys[node_id], now)
 
@@ -181,23 +184,23 @@ class StandbyTracker:
 
     @property
     def expects_copy(self) -> bool:
-        """Whether a task accepted now will have a copy: a standby is in sync, or is expected early in our term."""
+        """Whether a task accepted now will be replicated: a standby is in sync, or is expected early in the term."""
         if self._outbox.is_shared:
             return self._outbox.is_store_copied
         return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_replicated)
 
     @property
     def in_sync(self) -> list[int]:
-        """The node ids of the standbys that are in sync, lowest first."""
+        """The node IDs of the in-sync standbys, in ascending order."""
         return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
 
     @property
     def last_synced_at(self) -> float:
-        """When the last of the standbys in sync caught up, monotonic; -inf if there is none."""
+        """The monotonic time at which an in-sync standby most recently caught up; -inf if there is none."""
         return max((self._standbys[node_id].since for node_id in self.in_sync), default=-inf)
 
     def away(self, now: float) -> list[msg.NodeRow]:
-        """Schedulers that were recently part of the cluster and are not in sync now."""
+        """Return the schedulers that were recently part of the cluster but are not in sync now."""
         return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
     @property
@@ -205,11 +208,11 @@ class StandbyTracker:
         return self._merger.is_busy
 
     def has_all_commits(self, now: float) -> bool:
-        """Whether we have everything that any scheduler knows."""
+        """Whether we have every other scheduler's commits."""
         return not self._merger.is_busy and not self.away(now)
 
     def is_caught_up(self, node_id: int) -> bool:
-        """Whether a standby holds everything that was decided so far."""
+        """Whether a standby is in sync and has acknowledged every commit so far."""
         standby = self._standbys.get(node_id)
         return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
 
@@ -224,10 +227,10 @@ class StandbyTracker:
             )
         return views
 
-    # -- The stream ----------------------------------------------------------------------------------------------------
+    # -- Streaming commits ---------------------------------------------------------------------------------------------
 
     def stream(self, commit: Commit, lsn: int, now: float) -> None:
-        """Send a commit to the standbys, so that they write it while our own disk does."""
+        """Send a commit to the standbys, so that they write it concurrently with the leader."""
         self._in_flight = commit
         self.last_lsn = lsn
         if self._stalls_at == inf:  # No standby was behind until now.
@@ -249,11 +252,11 @@ class StandbyTracker:
                 standby.behind_since = now
 
     def on_committed(self) -> None:
-        """The commit in flight is durable, so pages that are read from now on contain it."""
+        """Record that the in-flight commit is durable, so pages read from now on include it."""
         self._in_flight = None
 
     def on_replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
-        """A standby has acknowledged the commits up to an lsn. Release the effects that waited for them."""
+        """Handle a standby's acknowledgment up to an LSN, and release the effects that were waiting for it."""
         standby = self._standbys.get(sender)
         if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
             return
@@ -280,17 +283,16 @@ class StandbyTracker:
 
     @property
     def lsn_everywhere(self) -> int:
-        """The last commit that each standby which is in sync has acknowledged."""
+        """The LSN of the last commit that every in-sync standby has acknowledged."""
         lsns = (standby.acknowledged for standby in self._standbys.values() if standby.stage is StandbyStage.IN_SYNC)
         return min(lsns, default=EVERYTHING)
 
     def await_copies(self, call: int) -> None:
-        """Answer this call when each standby that is in sync has all commits that were streamed so far."""
+        """Reply to `call` once every in-sync standby has all commits streamed so far."""
         self._waiting_calls.append((call, self.last_lsn))
 
     def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
-        """Reply to the calls of `await_copies` whose commits have reached the standbys; to all if the term is
-        ending."""
+        """Reply to `await_replication` calls whose commits have reached the standbys, or to all if `is_closing`."""
         while self._waiting_calls:
             call, lsn = self._waiting_calls[0]
             if not is_closing and lsn > self.lsn_everywhere:
@@ -301,7 +303,7 @@ class StandbyTracker:
     # -- Durability ----------------------------------------------------------------------------------------------------
 
     def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
-        """Update whether replies wait for standbys. They wait while a standby is in sync, and a moment longer."""
+        """Update whether replies wait for replication. They do while a standby is in sync, and briefly afterward."""
         self._outbox.refuses_local = self._context.settings.min_replicas > 0
         if self._outbox.is_shared:
             return
@@ -317,7 +319,7 @@ class StandbyTracker:
             self._stop_waiting_at = now + min(grace_s, wait_max_s)
 
     def tick(self, now: float) -> None:
-        """Mark standbys that are too slow as stalled, and fall back to local durability if the wait for one is over."""
+        """Mark slow standbys as stalled, and fall back to local durability if the wait for a standby has expired."""
         if now >= self._stalls_at:
             self._give_up_stalled(now)
         if self._stop_waiting_at is not None and now >= self._stop_waiting_at:
@@ -329,7 +331,7 @@ class StandbyTracker:
             self._outbox.at_once(*self._outbox.do_without_copies())
 
     def _give_up_stalled(self, now: float) -> None:
-        """Stop counting as in sync each standby that has been behind for too long."""
+        """Mark standbys that have been behind for too long as stalled."""
         for standby in self._standbys.values():
             if now >= self._stall_deadline(standby):
                 standby.stage = StandbyStage.STALLED
@@ -340,33 +342,32 @@ class StandbyTracker:
 
     @property
     def _stalls_at(self) -> float:
-        """The earliest time at which a standby that is in sync, but behind, counts as stalled."""
+        """The earliest time at which a lagging in-sync standby will count as stalled."""
         return min(map(self._stall_deadline, self._standbys.values()), default=inf)
 
     def _stall_deadline(self, standby: _Attached) -> float:
-        """When this standby counts as stalled unless it acknowledges a commit; never if it is up to date or not in
-        sync."""
+        """Return when this standby stalls unless it acknowledges a commit; inf if it is up to date or not in sync."""
         if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
             return inf
         return standby.behind_since + 2 * self._context.settings.copy_wait_s
 
     def next_deadline(self, now: float) -> float | None:
-        """When tick has something to do, or hand_over_to may change."""
+        """Return when `tick` next needs to run or `hand_over_target` may change."""
         lower = [self._hand_over_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
         due = [time for time in lower if now < time < inf]
         return earliest(self._stop_waiting_at, None if self._stalls_at == inf else self._stalls_at, *due)
 
-    # -- Hand-over -----------------------------------------------------------------------------------------------------
+    # -- Handover ------------------------------------------------------------------------------------------------------
 
     def hand_over_to(self, now: float) -> int | None:
-        """A standby with a lower id than ours that has been in sync long enough to lead, or None."""
+        """Return a standby with a lower node ID than ours that has been in sync long enough to lead, or None."""
         for node_id in self.in_sync:
             if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
                 return node_id
         return None
 
     def _hand_over_at(self, node_id: int) -> float:
-        """From when this standby may take over. It must have been in sync for a while, longer if it was often lost."""
+        """Return when this standby may take over. It must have been in sync for a while, longer if it flaps."""
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
@@ -374,7 +375,7 @@ class StandbyTracker:
         return max(standby.since + wait_s, standby.may_lead_at)
 
     def postpone_hand_over(self, node_id: int, now: float) -> None:
-        """Postpone the next hand-over to this standby, because a hand-over has failed."""
+        """Delay the next handover to this standby after a failed one."""
         if node_id in self._standbys:
             self._standbys[node_id].may_lead_at = now + PUT_OFF_S
 
