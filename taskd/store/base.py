@@ -1,6 +1,6 @@
-"""What a scheduler needs from its database, whatever the engine. Times are UTC seconds, ids are 16 bytes.
+"""The engine-independent interface to a scheduler's database. Times are UTC seconds; IDs are 16 bytes.
 
-Commits are written one at a time, in order. Reads see only what is durable, and never wait for a writer.
+Commits are written one at a time, in order. Reads see only durable data and never wait for a writer.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
 from taskd.store.usage import UsageQuery, UsageSlice
 
-# The ids of the test tasks of `taskd doctor` begin with this time in 1970, so they are at the end of lists. They are
-# never `last`, and not among the failures of `taskd status`.
+# The IDs of `taskd doctor` test tasks start with this timestamp from 1970, so they sort at the end of lists. They never
+# match `last` and are not among the failures in `taskd status`.
 DOCTOR_ID_START = bytes.fromhex("00000000d0c7")
 
 
 class Query(Struct, frozen=True):
-    """Which tasks to list, newest first. Empty fields match everything. Several values of one field match any of
-    them."""
+    """A filter for listing tasks, newest first.
+
+    An empty field matches everything. A field with several values matches any of them.
+    """
 
     states: tuple[int, ...] = ()
     queues: tuple[str, ...] = ()
@@ -35,16 +37,16 @@ class Query(Struct, frozen=True):
     owners: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()  # all of them must match
-    before: bytes = b""  # only ids below this one: the end of the previous page
+    before: bytes = b""  # only IDs below this one: the end of the previous page
     limit: int = 100  # 1..10,000
-    skips_retried: bool = False  # leave out tasks that have a retry, but not arrays: their retry may be partial
-    array: bytes = b""  # only the entries of this array; otherwise no entries
-    with_entries: bool = False  # also list the entries of all arrays
+    skips_retried: bool = False  # exclude retried tasks, except arrays, whose retry may be partial
+    array: bytes = b""  # list only this array's tasks; by default array tasks are excluded
+    with_entries: bool = False  # also list the tasks of all arrays
     only_arrays: bool = False
-    ended_after_utc: float = 0.0  # leave out tasks that ended before this time
-    # Only tasks that depend on an id with one of these prefixes. A few other tasks may match too.
+    ended_after_utc: float = 0.0  # exclude tasks that finished before this time
+    # Only tasks that depend on an ID with one of these prefixes. May yield a few false positives.
     after_prefixes: tuple[bytes, ...] = ()
-    # Order by `list_position` instead of the id, as users expect. Then `before` is a position too.
+    # Order by `list_position` instead of ID, as users expect. `before` is then a position too.
     by_position: bool = False
 
 
@@ -52,11 +54,11 @@ UNFINISHED = Query(states=tuple(state for state in TaskState if not state.is_fin
 
 
 class StoreUnavailable(Unavailable):
-    """The database does not answer at the moment. It may still have carried out the request."""
+    """The database is not responding. It may still have executed the request."""
 
 
 class Deposed(StoreError):
-    """Nothing was written, because another scheduler leads under this term."""
+    """Nothing was written, because another scheduler is the leader."""
 
     def __init__(self, term: Term) -> None:
         super().__init__(f"another scheduler leads: {term}")
@@ -64,11 +66,11 @@ class Deposed(StoreError):
 
 
 class LeaderHeartbeat(Struct, frozen=True):
-    """What a shared database shows of its leader. It changes twice a second while the leader is alive."""
+    """The leader's heartbeat in a shared database. It changes twice a second while the leader is alive."""
 
     term: Term
     lsn: int  # the number of the leader's last commit
-    heartbeats: int  # counts up while the leader has nothing to commit
+    heartbeats: int  # incremented while the leader has nothing to commit
     is_copied: bool  # Commits wait until they are on two disks.
 
 
@@ -80,75 +82,78 @@ class Store(Protocol):
     is_shared: bool
 
     async def load(self) -> Loaded:
-        """What a scheduler needs at start, except tasks. Raises StoreError."""
+        """Load the state that a scheduler needs at startup, except tasks. Raises StoreError."""
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        """Read a page of the unfinished tasks with ids above `after`. Also returns the next cursor, or None."""
+        """Return a page of the unfinished tasks with IDs above `after`, and the next cursor or None."""
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Read a page of the tasks that a scheduler with this version vector lacks, with ids above `after`.
+        """Return a page of the tasks above `after` that `version_vector` does not cover, and the next cursor or None.
 
-        A page has at most a few hundred tasks, or about 1 MiB. Also returns the next cursor, or None at the end.
+        A page has at most a few hundred tasks, or about 1 MiB.
         """
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
-        """The rows of those ids that exist, in the order of `ids`, for any number of ids."""
+        """Return the rows for those of `ids` that exist, in the same order. Accepts any number of IDs."""
 
     async def existing(self, ids: list[bytes]) -> set[bytes]:
-        """Which of these ids exist, for any number of ids."""
+        """Return the subset of `ids` that exist. Accepts any number of IDs."""
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
-        """Read a page of all ids above `after`, ascending. Also returns the next cursor, or None at the end."""
+        """Return a page of all IDs above `after` in ascending order, and the next cursor or None."""
 
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, int]:
-        """The states of those tasks that exist, for any number of ids."""
+        """Return the states of those of `ids` that exist. Accepts any number of IDs."""
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        """How many entries of an array have a row, by state; and the greatest number, None without entries."""
+        """Count an array's materialized tasks by state. Also return the highest index, or None if there are none."""
 
     async def ended_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
+        """Return the IDs of purgeable tasks, and the next cursor. See core.effects.ReadOld."""
 
     async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
-        """Read a page of the tasks with this `notability`, newest first, and return it with the next cursor or None.
+        """Return a page of the tasks with this retention mark, newest first, and the next cursor or None.
 
-        Notable tasks are finished tasks that stay listed for a year instead of being purged.
+        Retained tasks are finished tasks that stay listed for a year instead of being purged.
         """
 
     async def commit(self, commit: Commit) -> None:
-        """Make all rows durable, or none. Raises NoRoom if nothing was written, and StoreError if that is unknown. The
-        same commit can be tried again after NoRoom and StoreUnavailable."""
+        """Write a commit atomically and durably.
+
+        Raises NoRoom if nothing was written, and StoreError if the outcome is unknown. The same commit can be retried
+        after NoRoom or StoreUnavailable.
+        """
 
     async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
-        """Read the leader's heartbeat. If `ours` is the leading term, also write a heartbeat. Only for a shared
-        database."""
+        """Read the leader's heartbeat, and also write one if `our_term` is the leading term. Shared databases only."""
 
     async def watch_for_hangs(self) -> None:
-        """Treat a database that hangs like one that has died. Runs until cancelled."""
+        """Detect a hung database and treat it as dead. Runs until cancelled."""
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
-        """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. No entries
-        of arrays."""
+        """Return up to `limit` IDs whose hex form (without hyphens) ends with `suffix`, newest first.
+
+        Array tasks are excluded.
+        """
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
-        """Ids of the Slurm jobs with this number, newest first, at most `limit`."""
+        """Return up to `limit` IDs of Slurm jobs with this number, newest first."""
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Sum the resource usage of the next slice of tasks above the id `after`, which takes a few milliseconds."""
+        """Sum the resource usage of the next slice of tasks above the ID `after`. Takes a few milliseconds."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Run one bounded step of a search, newest first. Returns the matches, and the next `before` or None."""
 
     async def list(self, query: Query) -> list[TaskRow]:
-        """One page of tasks, newest first, however long the search takes."""
+        """Return one full page of tasks, newest first, however long the search takes."""
 
     async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        """Return the id of the task or array that this owner submitted last, if any.
+        """Return the ID of the task or array that this owner submitted last, if any.
 
-        Entries of arrays and `notify` tasks do not count, and neither do tasks that a wrong clock has dated well after
-        `now_utc`.
+        Ignores array tasks, `notify` tasks, and tasks that a wrong clock dated well after `now_utc`.
         """
 
     def size_bytes(self) -> int:
@@ -162,13 +167,13 @@ class Store(Protocol):
 
 
 def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
-    """The columns of a queue, a schedule or another row of metadata."""
+    """Return the column values of a metadata row, such as a queue or schedule."""
     commit_ids = [value for it in (row.commit_id, row.created) for value in (*astuple(it.term), it.lsn)]
     return *row.key, row.value, row.number, row.changed_s, *commit_ids
 
 
 def read_metadata(values: Sequence[Any]) -> MetadataRow:
-    """Build a MetadataRow from its columns: six plain values, then two commit ids of four columns each."""
+    """Build a MetadataRow from its columns: six scalar values, then two commit IDs of four columns each."""
     kind, owner, name, value, number, changed_s = values[:6]
     commit_id, created = (CommitId(Term(*values[first : first + 3]), values[first + 3]) for first in (6, 10))
     return MetadataRow(kind, owner, name, value, number, changed_s, commit_id, created)

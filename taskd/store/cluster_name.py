@@ -1,10 +1,10 @@
-"""Keeps the state of one cluster from being used under the name of another.
+"""Prevents one cluster's state from being used under another cluster's name.
 
-The directory of each role has a file with the name, so the name follows a directory that is moved or copied.
+Each role's directory has a file with the cluster name, so the name follows the directory if it is moved or copied.
 
-Without this check, a standby that is started once with `--cluster test` would lead with the real tasks, and later merge
-the test's changes into the real cluster. A directory for each name would be no better: after a typing error, a
-scheduler would start empty. The state is not tied to the key, because a lost key must be replaceable.
+Without this check, a standby started once with `--cluster test` would lead with the real tasks, and later merge the
+test's changes into the real cluster. A directory per name would be no better: after a typo, a scheduler would start
+empty. The state is not tied to the key, because a lost key must be replaceable.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ FILE_NAME = "cluster-name"
 
 
 class StateOfOtherCluster(ConfigError):
-    """The state belongs to a cluster with another name."""
+    """The state belongs to a different cluster."""
 
 
 def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
-    """Raise StateOfOtherCluster if the directory of any role belongs to another cluster. Changes nothing."""
+    """Raise ClusterMismatchError if any role's directory belongs to another cluster."""
     state_dir = state_dir.absolute()
     recorded = {state_dir / role: recorded_cluster(state_dir / role) for role in get_args(Role)}
     others = [directory for directory, name in recorded.items() if name not in (None, cluster)]
@@ -51,7 +51,7 @@ def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
 
 
 def recorded_cluster(directory: Path) -> str | None:
-    """The cluster that the directory of a role belongs to. None if it has no name, or this user cannot read it."""
+    """Return the cluster name recorded in a role's directory, or None if it is missing or unreadable."""
     path = directory / FILE_NAME
     if not os.path.isfile(path):
         return None
@@ -62,11 +62,11 @@ def recorded_cluster(directory: Path) -> str | None:
 
 
 def record_cluster(directory: Path, cluster: str) -> None:
-    """Write the name of the cluster into the directory of a role. Raises ConfigError."""
+    """Record the cluster name in a role's directory. Raises ConfigError."""
     save_private(directory / FILE_NAME, cluster, force=True)
 
 
 def _unused_name(directory: Path) -> str:
-    """A free path to which the user can be advised to move this directory."""
+    """Return an unused path to suggest moving this directory to."""
     names = (f"{directory}.other-cluster-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

@@ -1,4 +1,4 @@
-"""The steps that create the tables of a store, and bring those of an older taskd up to date."""
+"""Schema migrations, which create a store's tables and upgrade those written by an older taskd."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from taskd.errors import StoreError
 
 
 class ObsoleteFormat(StoreError):
-    """A database, a backup or a state directory is older than the first format that taskd can read."""
+    """A database, backup or state directory is older than the oldest format that taskd can read."""
 
 
 def obsolete_format(name: str, advice: str) -> ObsoleteFormat:
-    """The refusal of `name`. It names no version, because builds with different formats can have the same version."""
+    """Build the error for the obsolete `name`.
+
+    It mentions no version, because builds with different formats can have the same version.
+    """
     return ObsoleteFormat(
         f"{name} was written by an earlier development build of taskd, whose format this taskd cannot read or convert. "
         "It was not changed",
@@ -22,20 +25,22 @@ def obsolete_format(name: str, advice: str) -> ObsoleteFormat:
 
 
 class Migrations:
-    """The files in the folder `sql` of a package. NNNN.sql leads to version NNNN: the first file from an empty
-    database, each other file from the version before it.
+    """The migration files in a package's `sql` directory.
+
+    NNNN.sql migrates to version NNNN: the first file from an empty database, every other file from the previous
+    version.
 
     Args:
         first: The number of the first file.
         expressions: The values of the `{NAME}` placeholders in the files.
-        obsolete_advice: What to do with a database that is older than `first`.
+        obsolete_advice: Advice to show for a database that is older than `first`.
     """
 
     def __init__(self, package: str, first: int, expressions: Mapping[str, object], obsolete_advice: str) -> None:
         self._obsolete_advice = obsolete_advice
         found = (file for file in files(package).joinpath("sql").iterdir() if file.name.endswith(".sql"))
         steps = sorted((int(file.name[:4]), file.read_text(encoding="utf-8")) for file in found)
-        # An installation from a checkout also gets deleted files, which setuptools keeps in build/lib.
+        # An install from a checkout may include deleted files, which setuptools keeps in build/lib.
         self.steps = {number: step.format_map(expressions) for number, step in steps if number >= first}
         assert first in self.steps, package
 
@@ -49,10 +54,10 @@ class Migrations:
         return version != 0 and version < min(self.steps)
 
     def after(self, version: int, name: str) -> list[str]:
-        """The SQL that brings a database of this version up to date. An empty database has the version 0.
+        """Return the SQL scripts that bring a database at `version` up to date. An empty database is version 0.
 
         Raises:
-            ObsoleteFormat: The database is too old. The message calls it `name`.
+            ObsoleteFormat: The database is too old. `name` identifies it in the message.
             StoreError: The database is too new.
         """
         if version > self.newest:

@@ -1,6 +1,7 @@
-"""Refuses a state directory whose format is older than the first one that taskd can read (decision 0082).
+"""Rejects a state directory whose format is older than the oldest that taskd can read (decision 0082).
 
-The check only reads plain files, and comes before the locks. SQLite would write beside a database even to read it.
+The check runs before any locks are taken and only reads raw files, because SQLite creates files next to a database even
+to read it.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ _APPLICATION_ID_FIELD = slice(68, 72)
 
 
 def refuse_obsolete_state(state_dir: Path) -> None:
-    """Raise ObsoleteFormat if the directory of any role is obsolete. Files beside these, such as a key, do not count.
+    """Raise ObsoleteFormat if any role's directory is obsolete. Files outside them, such as a key, are ignored.
 
-    A file that is damaged or cannot be read is left to the code that opens it.
+    Corrupt or unreadable files are left to the code that opens them.
     """
     state_dir = state_dir.absolute()
     obsolete = [state_dir / role for role in get_args(Role) if _is_obsolete(state_dir / role)]
@@ -65,7 +66,7 @@ def _is_obsolete_database(header: bytes) -> bool:
 
 
 def _head(path: Path) -> bytes:
-    """The first bytes of a regular file. Empty if there is none, or it cannot be read."""
+    """Return the first bytes of a regular file, or b"" if it is missing or unreadable."""
     if not os.path.isfile(path):
         return b""
     try:
@@ -76,6 +77,6 @@ def _head(path: Path) -> bytes:
 
 
 def _unused_name(directory: Path) -> str:
-    """A free path to which the user can be advised to move this directory."""
+    """Return an unused path to suggest moving this directory to."""
     names = (f"{directory}.obsolete-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

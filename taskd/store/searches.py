@@ -1,4 +1,4 @@
-"""The parts of a search for tasks that all stores share."""
+"""Task search helpers shared by all stores."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from taskd.core.tasks.spec import NOTIFY
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
 
-TOP = b"\xff" * 17  # Sorts after every id.
+TOP = b"\xff" * 17  # sorts after every ID
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 NOTABLE_COLUMNS = ", ".join(NotableRow.__struct_fields__)
-KEYED_SLICE_DIVISOR = 10  # A slice of keyed tasks is smaller, because it is read again if other tasks fill the page.
-# Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
+KEYED_SLICE_DIVISOR = 10  # Keyed slices are smaller, because they are reread if other tasks fill the page.
+# More than one row is needed: in a submitted list with dependencies, arrays can have higher IDs than the last task.
 LAST_OF_LIST = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
-ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes make ids by their own clocks: see api/ids.py.
+ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes generate IDs from their own clocks; see api/ids.py.
 FUTURE_ROWS = 200  # Tasks with a submission time in the future are skipped in steps of this size.
 
 
@@ -41,20 +41,19 @@ def has_labels(spec: bytes, labels: tuple[tuple[str, str], ...]) -> bool:
 
 
 def condition_pattern(prefix: bytes) -> bytes:
-    """The bytes that a spec contains if it depends on an id with this prefix."""
-    return b"\x93\xc4\x10" + prefix  # In msgpack, a Condition is an array of three that begins with 16 bytes.
+    """Return the bytes that a spec contains if it depends on an ID with this prefix."""
+    return b"\x93\xc4\x10" + prefix  # In msgpack, a Condition is a 3-element array that starts with a 16-byte ID.
 
 
 def range_of(array: bytes) -> tuple[bytes, bytes]:
-    """The lowest id that an entry of this array can have, and an id above all its entries. Without an array, the range
-    of all task ids."""
+    """Return the half-open ID range of this array's tasks, or of all tasks if `array` is empty."""
     return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
 
 
 def skip_array_entries(end: bytes) -> bytes:
-    """Move the cursor of a descending search past the remaining entries of an array, if it stands on an entry.
+    """If a descending search cursor is on an array task, move it past the rest of that array's tasks.
 
-    This is for searches that do not list entries, because an array can have a million of them.
+    Used by searches that exclude array tasks, because an array can have a million of them.
     """
     return entry_id(end, 0) if end and is_entry(end) else end
 
@@ -74,7 +73,7 @@ def merge_slices(
 ) -> tuple[list[TaskRow], bytes]:
     """Merge a slice of keyed tasks and a slice of other tasks by their list positions, newest first.
 
-    Both slices begin at the same position. Each has its rows and its cursor, which is empty at the end. The result
+    Both slices start at the same position. Each is a (rows, cursor) pair; the cursor is empty at the end. The result
     stops at the higher cursor, because below that, one slice is incomplete.
     """
     cursor = max(keyed[1], others[1])
@@ -86,7 +85,7 @@ def merge_slices(
 
 
 async def newest_of(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
-    """Return the id of the task or array that this owner submitted last. This implements `Store.newest`."""
+    """Return the ID of the task or array that this owner submitted last. This implements `Store.newest`."""
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
     before = last_id_of(now_utc + ID_AHEAD_S_MAX)
     query = Query(owners=(owner,), limit=LAST_OF_LIST, only_arrays=only_arrays, before=before, by_position=True)
@@ -99,5 +98,5 @@ async def newest_of(store: Store, owner: str, now_utc: float, *, only_arrays: bo
 
 
 def _is_made_by_taskd(task_id: bytes, task_type: str) -> bool:
-    """Whether a task is a notification or a check of `taskd doctor`, which no user means by "my last task"."""
+    """Whether a task is a notification or a `taskd doctor` test task, which never counts as "my last task"."""
     return task_type == NOTIFY or task_id.startswith(DOCTOR_ID_START)

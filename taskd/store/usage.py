@@ -1,4 +1,4 @@
-"""Adds up what the attempts of stored tasks have reserved and used. All stores call `add_up` for one slice of rows."""
+"""Sums the resources that stored tasks' attempts reserved and used. All stores call `sum_usage` on slices of rows."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, Attempt, decode_
 SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 
 GroupBy = Literal["user", "queue", "machine"]
-# Id, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
+# ID, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
 UsageColumns = tuple[bytes, str, str, str, float, bytes | None, bytes | None]
 
 
 class WorkerSize(Struct, frozen=True, array_like=True, gc=False):
-    """What a worker offers now. An attempt does not record how many CPUs a slot had, or the whole machine."""
+    """A worker's current size. Needed because an attempt does not record the CPUs of a slot or the whole machine."""
 
     cpus_per_slot: float
     cpus: float
     gpus: float
-    concurrency: dict[str, int]  # by type of handler: how many calls share one slot
+    concurrency: dict[str, int]  # calls that share one slot, by handler type
 
 
 ASSUMED_SIZE = WorkerSize(1.0, 1.0, 0.0, {})
 
 
 class UsageQuery(Struct, frozen=True):
-    """Which attempts to add up, and how to group them."""
+    """Which attempts to sum, and how to group them."""
 
     since_utc: float
     until_utc: float  # not in the future, because running attempts count until this time
     by: GroupBy
     owner: str = ""  # empty: all users
-    workers: dict[int, WorkerSize] = {}  # by node id
+    workers: dict[int, WorkerSize] = {}  # by node ID
 
 
 class UsageSums(Struct, array_like=True, gc=False):
@@ -69,11 +69,11 @@ class UsageSums(Struct, array_like=True, gc=False):
 
 
 class UsageSlice(Struct, frozen=True):
-    """The sums of some tasks."""
+    """The usage sums of one slice of tasks."""
 
-    groups: dict[str | int, UsageSums]  # by the name of a user or queue, or by the node id of a worker
-    first_end_utc: float | None  # the earliest end among these tasks, including those outside the query
-    last_id: bytes | None  # The next slice starts after this id. None: there are no more tasks.
+    groups: dict[str | int, UsageSums]  # by user name, queue name, or worker node ID
+    first_end_utc: float | None  # earliest among these tasks, including those outside the query
+    last_id: bytes | None  # cursor for the next slice; None if there are no more tasks
 
 
 class _Reservation(Struct, gc=False):
@@ -87,8 +87,10 @@ _decode_reservation = msgspec.msgpack.Decoder(_Reservation).decode
 
 
 def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
-    """Add up rows that are sorted by id, until they end or SLICE_BYTES are read. Raises msgspec.DecodeError if a row is
-    damaged."""
+    """Sum the usage of rows sorted by ID, stopping after SLICE_BYTES.
+
+    Raises msgspec.DecodeError if a row is corrupt.
+    """
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
     first_end_utc: float | None = None
     last_id: bytes | None = None
@@ -103,7 +105,7 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         name = owner if query.by == "user" else queue
         sums = None
         for attempt in decode_record(record).attempts:
-            # Without an end of its own, an attempt counts until its task ended, or else until the end of the period.
+            # An attempt with no end time counts until its task finished, or else until the end of the period.
             ended_utc = attempt.ended_utc or finished_s or query.until_utc
             if 0 < attempt.started_utc < query.until_utc and ended_utc >= query.since_utc and attempt.has_begun:
                 sums = groups[attempt.worker if query.by == "machine" else name]
@@ -124,8 +126,8 @@ def _add_reserved(
 ) -> None:
     """Add the CPUs, GPUs and memory that the leader reserved for an attempt, multiplied by `seconds`.
 
-    An exclusive task reserves all CPUs and GPUs of its worker. A task that asks for no CPUs reserves those of one slot,
-    and calls of a handler that ask for nothing share that slot. This mirrors KnownWorker in
+    An exclusive task reserves all of its worker's CPUs and GPUs. A task that requests no CPUs reserves one slot's
+    share, and handler calls that request nothing share that slot. This mirrors KnownWorker in
     scheduler/leader/worker_registry.py.
     """
     resources = reservation.resources
@@ -148,7 +150,7 @@ def _add_reserved(
 
 
 def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:
-    """Count what the worker has measured. `seconds` is the part of the attempt that is within the query."""
+    """Add the usage that the worker measured. `seconds` is the part of the attempt within the query's period."""
     measured = decode_report(attempt.report)
     if measured.cpu_s > 0:
         duration_s = attempt.ended_utc - attempt.started_utc

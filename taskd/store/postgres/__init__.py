@@ -1,1 +1,1 @@
-"""Tasks of all schedulers in one PostgreSQL database. Only `[store] url` imports this."""
+"""A PostgreSQL store shared by all schedulers. Imported only if `[store] url` is set."""

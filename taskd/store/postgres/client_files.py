@@ -1,7 +1,7 @@
-"""The files with passwords and certificates that asyncpg reads for each new connection.
+"""Probes the password and certificate files that asyncpg reads for each new connection.
 
-asyncpg reads them in the event loop, and has no option against that. They are usually in a home directory, which may
-hang. So they are read in another thread first, and no connection is tried while that fails to end.
+asyncpg always reads them on the event loop. They are usually in a home directory, whose file system may hang. So they
+are first read in another thread, and no connection is attempted while that read is blocked.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import glob
 import os
 from urllib.parse import parse_qsl
 
-_PARAMETERS = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl")  # Each is also a variable: PGPASSFILE.
+_PARAMETERS = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl")  # each has an env var, e.g. PGPASSFILE
 
 
 def read_client_files(url: str) -> None:

@@ -1,7 +1,7 @@
-"""Closes the connections to a server that hangs. Its kernel still answers keep-alives, so TCP notices nothing.
+"""Closes the connections to a hung server. Its kernel still answers keepalives, so TCP cannot detect the hang.
 
-A time limit for statements would not do, because a commit may wait for a replica for hours. So when a connection has
-been in use for some time, the primary is asked on a new connection whether it still works for the old one.
+A statement timeout would not work, because a commit may wait hours for a replica. Instead, once a connection has been
+busy for a while, the primary is queried on a new connection to see whether that backend is still active.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from taskd.store.base import StoreUnavailable
 from taskd.store.postgres.servers import CONNECT_S, SETTINGS, Servers, explained
 
 CHECK_S = 1.0
-ASK_AFTER_S = 10.0  # Counted by checks, so that the time in which this process was suspended does not count.
+ASK_AFTER_S = 10.0  # accumulated per check, so time spent suspended does not count
 _WORKING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY ($1) AND state NOT LIKE 'idle%'"
 
 _log = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(eq=False)
 class _Use:
-    """One use of a connection."""
+    """A connection that is currently in use."""
 
     server_pid: int
     transport: asyncio.WriteTransport
@@ -37,7 +37,7 @@ class _Use:
 
 
 class ConnectionWatch:
-    """The connections of one store that are in use."""
+    """Monitors a store's in-use connections for server hangs."""
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
@@ -54,7 +54,7 @@ class ConnectionWatch:
             self._uses.discard(use)
 
     async def run(self) -> None:
-        """Check until cancelled. The users of closed connections get StoreUnavailable, and connect again."""
+        """Check for hangs until cancelled. Users of closed connections get StoreUnavailable and reconnect."""
         while True:
             await asyncio.sleep(CHECK_S)
             for use in self._uses:
@@ -65,7 +65,7 @@ class ConnectionWatch:
                 await self._close_if_hung(overdue)
 
     async def _close_if_hung(self, overdue: list[_Use]) -> None:
-        """Close all connections if the server runs no statement for one of those that we are still waiting on."""
+        """Close all connections if the server is not running a statement for one that we are still waiting on."""
         working = await self._active_pids({use.server_pid for use in overdue})
         if any(use in self._uses and use.server_pid not in working for use in overdue):
             _log.error("the database server does not answer: reconnecting")
@@ -86,5 +86,5 @@ class ConnectionWatch:
                 finally:
                     connection.terminate()
         except (StoreUnavailable, StoreError) as error:
-            # A server that is full has answered, and would not take our connections back.
+            # A server at its connection limit did respond, and would not let us reconnect.
             return server_pids if isinstance(error.__cause__, asyncpg.TooManyConnectionsError) else set()

@@ -1,6 +1,6 @@
-"""Moves the tasks of stopped schedulers into a shared database, and back."""
+"""Moves the tasks of stopped schedulers from SQLite into a shared database, and back."""
 
-# ruff: noqa: S608 - the SQL is made of column names of our own
+# ruff: noqa: S608 - the SQL interpolates only our own column names
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ from taskd.store.sqlite.wire import Write
 
 
 async def move(database: Path, url: str, *, is_running: bool) -> int | None:
-    """Copy what the shared database lacks, and mark the SQLite database as moved.
+    """Copy missing data into the shared database, and mark the SQLite database as moved.
 
     Args:
-        is_running: The scheduler keeps running. This only copies, so that the real move has less to do.
+        is_running: The scheduler is still running. Only copy, so that the real move later has less to do.
 
     Returns:
-        The number of tasks, or None if another scheduler has already moved them.
+        The number of tasks, or None if another scheduler already moved them.
 
     Raises:
-        Conflict: Each database has tasks that the other one lacks.
+        Conflict: Each database has tasks that the other does not.
         StateOfOtherCluster: The two databases belong to different clusters.
         StoreError, StoreUnavailable: One of the databases cannot be used.
     """
     if not is_running:
-        prepare(database)  # `prepare` upgrades the SQLite database to the newest schema.
+        prepare(database)  # Upgrades the SQLite database to the latest schema.
     store = PostgresStore(url, bytes(16))
     try:
         await store.open(is_moving=True)
@@ -62,7 +62,7 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
         with contextlib.closing(open_reader(database)) as source:
             if source.pragma("user_version") != MIGRATIONS.newest:
                 raise StoreError(f"{database} is in use by another version of taskd: restart the scheduler first")
-            # The version vector is read first. It does not cover later changes, so the next move copies them again.
+            # Read the version vector first. It does not cover later changes, so the next move recopies them.
             ours = queries.load(source)
             async with store.writing() as target:
                 has_copied = await _copy(source, ours, target, _bare_url(url), is_running=is_running)
@@ -78,10 +78,10 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
 
 
 async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, *, is_running: bool) -> bool:
-    """Copy the changes that PostgreSQL (`target`) lacks from SQLite (`source`), in the caller's transaction.
+    """Copy missing changes from SQLite (`source`) to PostgreSQL (`target`), in the caller's transaction.
 
-    `ours` is the state of `source`, and the two version vectors show what is missing. Returns False if `target` is
-    already in use and has everything. Raises Conflict if it is in use, and each side has commits that the other lacks.
+    The two version vectors determine what is missing. Returns False if `target` is already in use and up to date.
+    Raises Conflict if it is in use and the two have diverged.
     """
     if ours.term is None:
         raise StoreError("this scheduler has no tasks yet: set `[store] url` and start it")
@@ -103,7 +103,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
             "To use this scheduler's tasks: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
         )
     if target_has_more:
-        # The shared database holds a copy of another cluster, or a backup was restored since the copy: start afresh.
+        # The shared database holds another cluster's data, or a backup was restored since the last copy. Start over.
         target_lsns = {}
     await _copy_tasks(source, target, target_lsns)
     await _copy_state(ours, target, is_running=is_running)
@@ -111,11 +111,11 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
 
 
 async def _copy_tasks(source: apsw.Connection, target: Any, target_lsns: dict[Term, int]) -> None:
-    """Copy the tasks that have changed since the commits `target_lsns`. Without such commits, replace all tasks."""
+    """Copy the tasks changed since `target_lsns`, or replace all tasks if it is empty."""
     is_incremental = bool(target_lsns)
     if is_incremental:
-        # Delete the tasks that have ended since the last copy. They are copied again, unless they were purged. The next
-        # leader purges the tasks that had ended earlier.
+        # Delete the tasks that finished since the last copy. They are recopied unless they were purged. The next leader
+        # purges tasks that had finished earlier.
         ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
         ended.difference_update(id for (id,) in source.execute(f"SELECT id FROM tasks WHERE {IS_UNFINISHED}"))
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
@@ -153,8 +153,12 @@ async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
 
 
 async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
-    """Write everything into a new database at `copy`, which `replace` then puts into its final place. Returns how many
-    tasks there are. Raises MovedBack, Conflict, StateOfOtherCluster, StoreError, StoreUnavailable."""
+    """Export the shared database to a new SQLite file at `temp_path`, and return the number of tasks.
+
+    `install` is called to move the file to its destination.
+
+    Raises MovedBack, Conflict, StateOfOtherCluster, StoreError, StoreUnavailable.
+    """
     store = PostgresStore(url, bytes(16))
     try:
         await store.open()
@@ -198,6 +202,6 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
 
 
 def _bare_url(url: str) -> str:
-    """The URL of a database without user and password."""
+    """Strip the credentials and query from a database URL."""
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

@@ -1,6 +1,6 @@
-"""The SQL of the PostgreSQL store, and the conversion between its rows and our types."""
+"""SQL for the PostgreSQL store, and conversions between its rows and taskd's types."""
 
-# ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
+# ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from taskd.store.postgres.expressions import (
 )
 from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, condition_pattern
 
-SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
+SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the ID range, and $3 is a row count.
 
 # The columns that a commit writes, with their types. The order is that of TaskRow and `metadata_values`.
 COMMIT_ID_COLUMNS = {"epoch": "int8", "node_id": "int8", "boot": "int8", "lsn": "int8"}
@@ -61,9 +61,9 @@ assert tuple(TASK_COLUMNS) == TaskRow.__struct_fields__
 
 _encode = msgspec.msgpack.Encoder().encode
 
-# -- A commit ----------------------------------------------------------------------------------------------------------
+# -- Commits -----------------------------------------------------------------------------------------------------------
 
-# The parameters of COMMIT, in the order of `commit_values`. Rows are sent as one array for each column.
+# The parameters of COMMIT, in the order of `commit_values`. Rows are sent as one array per column.
 _COMMIT_PARAMETERS = (
     *COMMIT_ID_COLUMNS,
     "purged",
@@ -74,7 +74,7 @@ _COMMIT_PARAMETERS = (
 
 
 def commit_values(commit: Commit, commit_id: CommitId) -> tuple[object, ...]:
-    """The values for the parameters of COMMIT."""
+    """Return the parameter values for COMMIT."""
     return (
         *commit_id_values(commit_id),
         commit.purged,
@@ -85,22 +85,22 @@ def commit_values(commit: Commit, commit_id: CommitId) -> tuple[object, ...]:
 
 
 def _by_column(rows: Sequence[tuple[Any, ...]], columns: Mapping[str, str]) -> Sequence[Sequence[Any]]:
-    """Transpose rows into one sequence for each column, for `unnest`. Without rows, each sequence is empty."""
+    """Transpose rows into one sequence per column, for `unnest`. With no rows, each sequence is empty."""
     return list(zip(*rows, strict=True)) or [()] * len(columns)
 
 
 def _parameter(name: str) -> str:
-    """The placeholder for a parameter of COMMIT, such as $5. PostgreSQL has no named parameters."""
+    """Return the placeholder for a COMMIT parameter, such as $5. PostgreSQL has no named parameters."""
     return f"${_COMMIT_PARAMETERS.index(name) + 1}"
 
 
 def _arrays(table: str, columns: Mapping[str, str]) -> str:
-    """The placeholders in COMMIT for a table's rows, one array for each column: `$6::bytea[], $7::int[], …`."""
+    """Return the COMMIT placeholders for a table's rows, one array per column: `$6::bytea[], $7::int[], …`."""
     return ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
 
 
 def _upsert(table: str, columns: Mapping[str, str], *, key: Sequence[str], changing: Sequence[str]) -> str:
-    """The part of COMMIT that writes one table. In a row that exists, only the columns in `changing` are replaced."""
+    """Return the part of COMMIT that upserts into one table. Existing rows change only in `updated_columns`."""
     changes = ", ".join(f"{column} = excluded.{column}" for column in changing)
     return f"""INSERT INTO taskd.{table} ({", ".join(columns)})
         SELECT new.* FROM fence CROSS JOIN unnest({_arrays(table, columns)}) AS new
@@ -122,7 +122,7 @@ _WRITE_METADATA = _upsert(
 _REMOVE_METADATA = f"""DELETE FROM taskd.metadata WHERE (kind, owner, name) IN (
     SELECT old.* FROM fence CROSS JOIN unnest({_arrays("removed", METADATA_KEY)}) AS old)"""
 
-# Nothing is written unless `fence` finds our previous commit. It waits for a scheduler that is claiming a new term.
+# Nothing is written unless `fence` finds our previous commit. It blocks while another scheduler claims a new term.
 COMMIT = f"""WITH fence AS (
     UPDATE taskd.leadership SET lsn = {_parameter("lsn")}
     WHERE epoch = {_parameter("epoch")} AND node_id = {_parameter("node_id")} AND boot = {_parameter("boot")}
@@ -144,11 +144,11 @@ EARLIER_TERMS = "SELECT epoch, node_id, boot, lsn FROM taskd.version_vector"
 
 READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, heartbeats, current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_copied FROM taskd.leadership"""
-# A heartbeat that is lost in a crash does no harm, so this statement does not wait for the disk.
+# Losing a heartbeat in a crash is harmless, so this statement does not wait for the disk.
 WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
     UPDATE taskd.leadership SET heartbeats = heartbeats + 1 FROM quick
     WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
-# Changes nothing, and fails if the database is read-only. A scheduler that starts then waits for the database.
+# A no-op that fails if the database is read-only. A starting scheduler then waits for the database.
 CHECK_WRITABLE = "DELETE FROM taskd.metadata WHERE false"
 # Like every write, this statement waits until all earlier writes are replicated.
 WAIT_FOR_REPLICAS = "UPDATE taskd.leadership SET heartbeats = heartbeats + 1"
@@ -158,13 +158,13 @@ IN_USE = """SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_
 
 
 def commit_id_values(commit_id: CommitId) -> tuple[int, int, int, int]:
-    """The values of COMMIT_ID_COLUMNS."""
+    """Return the values for COMMIT_ID_COLUMNS."""
     term = commit_id.term
     return term.epoch, term.node_id, term.boot, commit_id.lsn
 
 
 def read_commit_id(row: Mapping[str, Any]) -> CommitId:
-    """The commit id in a row that has COMMIT_ID_COLUMNS."""
+    """Build a CommitId from a row that has COMMIT_ID_COLUMNS."""
     return CommitId(Term(row["epoch"], row["node_id"], row["boot"]), row["lsn"])
 
 
@@ -180,8 +180,8 @@ BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, 
     FROM taskd.tasks WHERE is_open AND id > $1 ORDER BY id LIMIT $2"""
 ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1] AS last_id
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
-# An entry can be purged when its array is old too. An array can be purged when no entry is left.
-# $5 to $8 are the columns of the version vector `old_commits`.
+# An array task can be purged once its array is old too. An array can be purged once it has no tasks left. $5 to $8 are
+# the columns of the version vector `old_commits`.
 _IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.notability = 0 AND EXISTS (
     SELECT FROM unnest($5::int8[], $6::int8[], $7::int8[], $8::int8[]) AS cover (epoch, node_id, boot, lsn)
     WHERE (cover.epoch, cover.node_id, cover.boot) = ({0}.epoch, {0}.node_id, {0}.boot) AND cover.lsn >= {0}.lsn)"""
@@ -200,17 +200,17 @@ OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS
         SELECT FROM taskd.tasks AS entry
         WHERE entry.id >= {_PREFIX_OF_ENTRIES} AND entry.id <= {_PREFIX_OF_ENTRIES} || {_AFTER_ANY_SUFFIX})
     ELSE true END ORDER BY id LIMIT $4"""
-# The last id of one step of OLD, which reads $3 tasks. The history may have millions.
+# The last ID of one PURGEABLE step, which reads $3 tasks. The history may have millions.
 END_OF_OLD = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
 NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE notability > 0 AND notability = $1 AND id < $2
     ORDER BY id DESC LIMIT $3"""
 
-# This statement reads every id. Comparing whole bytes first makes it three times as fast.
+# This statement scans every ID. Comparing whole bytes first makes it three times as fast.
 ENDING = f"""SELECT id FROM taskd.tasks
     WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ENTRY}
     ORDER BY id DESC LIMIT $5"""
 
-# One slice of store/usage.py: up to $2 tasks after the id $1, and about $3 bytes. $4 is `since_utc`, and $5 the owner.
+# One slice for store/usage.py: up to $2 tasks after ID $1, and about $3 bytes. $4 is `since_utc`; $5 is the owner.
 USAGE = """WITH slice AS (
     SELECT id, owner, queue, type, finished_s, spec, record,
         (finished_s = 0 OR finished_s >= $4) AND $5 IN ('', owner) AS is_wanted
@@ -251,7 +251,7 @@ def matching(query: Query, key: str) -> tuple[str, list[object]]:
         ("name", query.names),
     ):
         if wanted:
-            add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # No text of a task has a NUL.
+            add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # Task fields never contain NUL.
     for label in query.labels:
         # Search the spec for the label's key followed by its value. The caller must check that these bytes really are a
         # label.

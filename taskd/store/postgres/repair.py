@@ -1,6 +1,6 @@
-"""Decides what a leader writes again when the shared database has lost commits, for example in a failover.
+"""Plans what a leader rewrites when the shared database has lost commits, for example in a failover.
 
-This module is pure, so that the simulator runs the same rule as the store.
+This module is pure, so that the simulator can use the same logic as the store.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from taskd.protocol.messages import CommitId, Term
 
 
 class Repair(Struct, frozen=True, kw_only=True):
-    """What to do, in the order of the fields and in one transaction. The defaults mean that nothing is missing."""
+    """Repair steps, applied in field order in one transaction. The defaults mean that nothing is missing."""
 
-    skip_to_lsn: int = 0  # If not 0: claim our term, and declare its commits up to this number as written.
+    skip_to_lsn: int = 0  # If nonzero, claim our term and mark its commits up to this LSN as written.
     resend: tuple[CommitId, ...] = ()
-    # Some commits are lost for good, so the leader's memory differs from the database. Claim this term, which no
-    # process has. A leader is then elected, and reads the database again.
+    # Some commits are permanently lost, so the leader's memory has diverged from the database. Claiming this term,
+    # which no process owns, forces an election, and the new leader reloads the database.
     vacant_term: Term | None = None
     deposed_by: Term | None = None  # Another scheduler leads. Write nothing.
 
@@ -26,13 +26,13 @@ class Repair(Struct, frozen=True, kw_only=True):
 def plan_repair(
     stored: CommitId, kept: Sequence[CommitId], *, written: CommitId | None, follows: CommitId | None
 ) -> Repair:
-    """Compare the database with the commits that the leader still has in memory.
+    """Plan a repair by comparing the database with the commits that the leader still has in memory.
 
     Args:
         stored: The last commit in the database.
-        kept: The leader's recent commits, all of one term, oldest first. The last one may be still in progress.
-        written: The leader's last commit that was confirmed as durable.
-        follows: The last commit that was in the database when the leader claimed its term.
+        recent_commits: The leader's recent commits, all from one term, oldest first. The last may still be in flight.
+        last_durable: The leader's last commit that was confirmed durable.
+        predecessor: The last commit in the database when the leader claimed its term.
     """
     if not kept:
         return Repair()
@@ -46,7 +46,7 @@ def plan_repair(
     if not (_has_lost_own_commits(stored, first) or _has_lost_earlier_commits(stored, ours, written, follows)):
         return Repair(resend=missing)
     if missing[-1] != written:
-        missing = missing[:-1]  # No client was promised this commit, and its caller learns that it was not written.
+        missing = missing[:-1]  # This commit was never acknowledged, and its caller is told that it was not written.
     return Repair(skip_to_lsn=first.lsn - 1, resend=missing, vacant_term=Term(ours.epoch + 1, ours.node_id, 0))
 
 
@@ -57,5 +57,5 @@ def _has_lost_own_commits(stored: CommitId, first_missing: CommitId) -> bool:
 
 
 def _has_lost_earlier_commits(stored: CommitId, ours: Term, written: CommitId | None, follows: CommitId | None) -> bool:
-    """Whether the database has lost our claim, and also commits of earlier leaders that our term is based on."""
+    """Whether the database has lost both our claim and earlier leaders' commits that our term builds on."""
     return stored.term != ours and written is not None and stored != follows

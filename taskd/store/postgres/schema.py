@@ -1,4 +1,4 @@
-"""Creates the tables, and upgrades the tables of an older taskd."""
+"""Creates the PostgreSQL tables, or upgrades those written by an older taskd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MIGRATIONS = Migrations(
     "run this in that database with psql, and try again:\n  ALTER SCHEMA taskd RENAME TO taskd_obsolete;",
 )
 MIGRATION_LOCK_ID = 7710  # Serializes schedulers that start concurrently. Arbitrary, but the same in every version.
-# Not to_regclass: its cache may be older than the commit of the scheduler that we have waited for.
+# Avoid to_regclass: its cache may predate the commit of the scheduler that we waited for.
 _HAS_TABLE = "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = $2)"
 
 _log = logging.getLogger(__name__)
@@ -29,10 +29,10 @@ class MovedBack(StoreError):
 
 
 async def prepare_tables(connection: Any) -> None:
-    """Bring the schema to the newest version. This is one transaction, so a crash leaves the old or the new version.
+    """Migrate the schema to the latest version in one transaction, so that a crash leaves either version intact.
 
     Raises:
-        MovedBack: The tasks of this database were moved back to a scheduler.
+        MovedBack: This database's tasks were moved back to a scheduler.
         StoreError: The database is too new or too old.
     """
     async with connection.transaction():
@@ -52,8 +52,8 @@ async def prepare_tables(connection: Any) -> None:
 
 
 async def _version(connection: Any) -> int:
-    """The version of the schema; 0 for a database without our tables."""
+    """Return the schema version, or 0 if the database has no taskd tables."""
     if await connection.fetchval(_HAS_TABLE, "taskd", "version"):
         return int(await connection.fetchval("SELECT number FROM taskd.version"))
-    # Version 1 had no table `version`.
+    # Version 1 had no `version` table.
     return 1 if await connection.fetchval(_HAS_TABLE, "taskd", "tasks") else 0

@@ -1,4 +1,4 @@
-"""Connections to the servers of a shared database, and what their errors mean."""
+"""Connects to the servers of a shared database, and translates their errors."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from taskd.store.postgres.client_files import read_client_files
 from taskd.util.formats.urls import STORE_URL_EXAMPLE, check_database_url
 from taskd.util.system.named_path import NamedPath
 
-CONNECT_S = 5.0  # The timeout for connecting to one server.
+CONNECT_S = 5.0  # per server
 
-# JIT would compile each statement again, and the planner would scan whole tables that were never analysed. The other
-# settings undo what an administrator may have set for all roles.
+# JIT would recompile each statement, and the planner would scan whole tables that were never analyzed. The other
+# settings override any defaults that an administrator may have set for all roles.
 SETTINGS = {
     "application_name": "taskd",
     "jit": "off",
@@ -33,7 +33,7 @@ SETTINGS = {
     "lock_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
 }
-# Temporary errors. They include a lack of memory or connections, and deadlocks with people who change our tables.
+# Transient errors, including running out of memory or connections, and deadlocks with manual changes to our tables.
 _TEMPORARY_ERRORS = (
     OSError,
     TimeoutError,
@@ -60,7 +60,7 @@ _ADVICE = {
 
 
 class Servers:
-    """The servers that a URL names. One of them is the primary. Raises ConfigError if the URL is mistyped."""
+    """The servers listed in a database URL, one of which is the primary. Raises ConfigError for an invalid URL."""
 
     def __init__(self, url: str) -> None:
         check_database_url(url, STORE_URL_EXAMPLE)
@@ -72,7 +72,7 @@ class Servers:
     async def connect(self, *_: object, **options: Any) -> Any:
         """Connect to the first server that accepts, and try that one first next time.
 
-        asyncpg alone would spend the whole timeout on a server that does not answer. Raises StoreUnavailable,
+        On its own, asyncpg would spend the whole timeout on an unresponsive server. Raises StoreUnavailable,
         StoreError.
         """
         try:
@@ -103,7 +103,7 @@ class Servers:
 
 
 def keep_alive(connection: Any) -> None:
-    """Turn on TCP keep-alives, to notice a server that has vanished without closing its connections."""
+    """Enable TCP keepalives to detect a server that vanished without closing its connections."""
     sock = connection._transport.get_extra_info("socket")
     if sock.family != socket.AF_UNIX:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -117,7 +117,7 @@ def keep_alive(connection: Any) -> None:
 
 
 def _each_server(url: str) -> list[str]:
-    """One URL for each server that `url` names, either before the path or in the parameter `host`."""
+    """Return one URL per server listed in `url`, either in the authority or in the `host` parameter."""
     parts = re.fullmatch(r"(?P<scheme_and_user>\w+://(?:[^/?]*@)?)(?P<hosts>[^/?]*)(?P<rest>.*)", url)
     if parts and parts["hosts"]:
         return [parts["scheme_and_user"] + host + parts["rest"] for host in parts["hosts"].split(",")]
@@ -127,7 +127,7 @@ def _each_server(url: str) -> list[str]:
     ports = parameters.get("port", "").split(",")
     if len(ports) == 1:
         ports *= len(hosts)
-    if len(hosts) == 1 or len(ports) != len(hosts):  # asyncpg explains a wrong number of ports.
+    if len(hosts) == 1 or len(ports) != len(hosts):  # asyncpg reports a mismatched port count.
         return [url]
     servers = ({"host": host, "port": port} for host, port in zip(hosts, ports, strict=True))
     return [f"{base}?{urlencode(parameters | server)}" for server in servers]
@@ -135,7 +135,7 @@ def _each_server(url: str) -> list[str]:
 
 @asynccontextmanager
 async def explained() -> AsyncIterator[None]:
-    """Raise errors of the database as StoreUnavailable, NoRoom or StoreError."""
+    """Translate database errors into StoreUnavailable, NoRoom or StoreError."""
     try:
         yield
     except asyncpg.DiskFullError as error:

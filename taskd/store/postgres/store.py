@@ -1,10 +1,10 @@
-"""One PostgreSQL database for all schedulers. Only the leader writes; the row in the table `leadership` is the fence.
+"""A PostgreSQL store shared by all schedulers. Only the leader writes, fenced by the row in the `leadership` table.
 
-A commit has a number within its term. So a commit can be sent again after a broken connection, and a database that has
-lost its last commits in a failover gets them again from the leader's memory (repair.py).
+Commits are numbered within their term. A commit can therefore be resent after a broken connection, and a database that
+lost its last commits in a failover gets them back from the leader's memory (repair.py).
 """
 
-# ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
+# ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
 from __future__ import annotations
 
@@ -51,22 +51,22 @@ from taskd.store.searches import (
 from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
-READ_S = 30.0  # The timeout of a read. A read by key takes a millisecond, and searches are done in steps.
+READ_S = 30.0  # A read by key takes a millisecond, and searches run in steps.
 READERS = 8
-# How long the leader keeps its commits in memory, because a replica that takes over may lack recent commits.
+# How long the leader keeps its commits in memory, because a promoted replica may be missing recent commits.
 KEPT_S = 60.0
 KEPT_BYTES = 64 << 20
-PAGE = 5000  # Tasks, or ids, in one answer.
-UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and no scheduler can lead.
+PAGE = 5000  # tasks or IDs per page
+UNFINISHED = -1  # sentinel LSN: tasks are being moved here, so no scheduler can lead
 MOVING = "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
-SCANNED = 20_000  # Tasks in one step of a search.
+SCANNED = 20_000  # tasks examined per search step
 USAGE_TASKS = 400  # Tasks in one slice of `usage`. They are decoded on the event loop, in about 2 ms.
 
 _log = logging.getLogger(__name__)
 
 
 class _KeptCommit(Struct, frozen=True):
-    """A commit that the database may lose."""
+    """A recent commit, kept in memory in case the database loses it."""
 
     commit: Commit
     commit_id: CommitId
@@ -76,7 +76,7 @@ class _KeptCommit(Struct, frozen=True):
 
 class _PooledConnection(asyncpg.Connection):  # type: ignore[misc]
     def get_reset_query(self) -> str:
-        """No reset, because it would cost one more round trip for each use."""
+        """Skip the reset, which would cost an extra round trip per use."""
         return ""
 
 
@@ -125,7 +125,7 @@ class PostgresStore:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
-        """Set up a new read connection. If the server lacks our last commit, repair that before anything is read."""
+        """Set up a new read connection. If the server is missing our last commit, repair it before any read."""
         keep_alive(connection)
         written = self._last_durable
         if written is None:
@@ -139,7 +139,7 @@ class PostgresStore:
 
     @asynccontextmanager
     async def _acquire(self, pool: Any) -> AsyncIterator[Any]:
-        """A connection of a pool. It is watched until the pool has it back, which can also wait for the server."""
+        """Acquire a pooled connection. It is watched for hangs until released, because releasing can also block."""
         with ExitStack() as watched:
             async with (await pool).acquire() as connection:
                 watched.enter_context(self._connection_watch.using(connection))
@@ -154,16 +154,17 @@ class PostgresStore:
             yield connection
 
     async def _fetch(self, sql: str, *values: object) -> list[Any]:
-        """The rows that a statement finds. Raises StoreUnavailable, StoreError."""
+        """Run a query and return its rows. Raises StoreUnavailable, StoreError."""
         async with self._reading() as connection:
             found: list[Any] = await connection.fetch(sql, *values)
             return found
 
     async def open(self, *, is_moving: bool = False) -> int:
-        """Check the server, and create or upgrade the tables. Returns the major version of the server.
+        """Check the server, create or upgrade the tables, and return the server's major version.
 
-        `is_moving`: the caller is `taskd store move`, so an unfinished move is not an error.
-        Raises StoreUnavailable, StoreError."""
+        `is_moving` means that the caller is `taskd store move`, so an unfinished move is not an error. Raises
+        StoreUnavailable, StoreError.
+        """
         async with explained(), self._acquire(self._writer) as connection:
             version = connection.get_server_version().major
             if version < VERSION_MIN:
@@ -183,13 +184,13 @@ class PostgresStore:
         return int(version)
 
     async def cluster(self) -> str | None:
-        """The cluster that the database belongs to, if any. Raises StoreUnavailable, StoreError."""
+        """Return the cluster that the database belongs to, if any. Raises StoreUnavailable, StoreError."""
         (row,) = await self._fetch("SELECT name FROM taskd.cluster")
         name: str | None = row["name"]
         return name
 
     async def claim_for(self, cluster: str) -> None:
-        """Let the database belong to this cluster. Raises StateOfOtherCluster, StoreUnavailable, StoreError."""
+        """Claim the database for this cluster. Raises StateOfOtherCluster, StoreUnavailable, StoreError."""
         owner = await self.cluster()  # Read first, because a write may have to wait for a replica.
         if owner is None:
             async with self.writing() as connection:
@@ -207,12 +208,12 @@ class PostgresStore:
 
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[Any]:
-        """A connection in a transaction, for tools that run while no scheduler does."""
+        """Yield a write connection in a transaction, for tools that run while all schedulers are stopped."""
         async with explained(), self._acquire(self._writer) as connection, connection.transaction():
             yield connection
 
     async def load(self) -> Loaded:
-        """Read what a scheduler needs at start, except tasks. The epoch 0 means that no scheduler has led yet."""
+        """Load the state that a scheduler needs at startup, except tasks. Epoch 0 means that none has led yet."""
         async with self._reading() as connection, connection.transaction():
             await connection.execute(queries.CHECK_WRITABLE)
             last = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
@@ -229,7 +230,7 @@ class PostgresStore:
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     async def commit(self, commit: Commit) -> None:
-        """Write a commit of the leader, even if the caller is cancelled. Other commits have no id, and are ignored."""
+        """Write a leader's commit, even if the caller is cancelled. Non-leader commits have no ID and are ignored."""
         if commit.commit_id is not None:
             await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
@@ -246,7 +247,7 @@ class PostgresStore:
             self._last_durable = commit_id
 
     def _keep_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
-        """Keep a commit in memory in case the database loses it, and drop those beyond KEPT_S or KEPT_BYTES."""
+        """Buffer a commit in case the database loses it, and evict commits beyond the age and size limits."""
         if commit_id.lsn == 1:  # A new term begins.
             self._forget_own_commits()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
@@ -286,11 +287,11 @@ class PostgresStore:
         return True
 
     async def _repair(self, connection: Any) -> None:
-        """Write our recent commits that the database lacks.
+        """Rewrite our recent commits that are missing from the database.
 
         Raises:
-            Deposed: Another scheduler leads, or the database has lost more than we can write again.
-            StoreUnavailable: Another scheduler has claimed a term meanwhile.
+            Deposed: Another scheduler leads, or the database lost more than we can rewrite.
+            StoreUnavailable: Another scheduler claimed a term during the repair.
         """
         if not self._kept_commits:  # Another connection has already found that we do not lead.
             return
@@ -309,7 +310,7 @@ class PostgresStore:
                 await connection.execute(queries.SKIP, *commit_id_values(CommitId(ours, repair.skip_to_lsn)))
             for commit_id in repair.resend:
                 if not await self._write(connection, commits[commit_id], commit_id):
-                    # The next try finds out which scheduler leads.
+                    # The next attempt finds out which scheduler leads.
                     raise StoreUnavailable("another scheduler is taking over as leader")
             if repair.vacant_term is not None:
                 await self._claim(connection, repair.vacant_term)
@@ -329,10 +330,10 @@ class PostgresStore:
             self._last_seen_lsn = last.lsn
             return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_copied"])
 
-    # -- Reads by id ---------------------------------------------------------------------------------------------------
+    # -- Reads by ID ---------------------------------------------------------------------------------------------------
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        """Read a page of the unfinished tasks with ids above `after`. Also returns the next cursor, or None.
+        """Read a page of the unfinished tasks with IDs above `after`. Also returns the next cursor, or None.
 
         Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
         """
@@ -344,7 +345,7 @@ class PostgresStore:
         ) == PAGE else None
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Returns no rows, because all schedulers share this database."""
+        """Return no rows, because all schedulers share this database."""
         return [], None
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
@@ -363,7 +364,7 @@ class PostgresStore:
         return found, found[-1] if len(found) == PAGE else None
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        """Return the number of an array's stored entries in each state, and their highest entry number, if any."""
+        """Count an array's materialized tasks by state. Also return the highest index, or None if there are none."""
         found = await self._fetch(queries.ENTRIES, *range_of(array))
         counts = {row["state"]: row["count"] for row in found}
         return counts, max((number_of(row["last_id"]) for row in found), default=None)
@@ -371,10 +372,10 @@ class PostgresStore:
     async def ended_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        """Return a page of the ids of tasks that can be purged, and the next cursor, or None at the end.
+        """Return a page of purgeable task IDs, and the next cursor or None.
 
-        These tasks ended before `time_utc`, and `old_commits` covers their last change. A call examines about SCANNED
-        tasks.
+        These tasks finished before `time_utc`, and `old_commits` covers their last change. Each call examines about
+        SCAN_STEP_TASKS tasks.
         """
         if not old_commits:
             return [], None
@@ -386,24 +387,24 @@ class PostgresStore:
         if len(found) == PAGE:
             return found, found[-1]
         if end is not None and is_entry(end) and found[-1:] != [end]:
-            end = entry_id(end, NUMBER_MAX)  # This array stays. Its purge must begin with its first entry.
+            end = entry_id(end, NUMBER_MAX)  # Skip this array: its purge must start at its first task.
         return found, end
 
     async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
-        """Read a page of the tasks that this mark protects from purges, newest first, and the next cursor or None."""
+        """Return a page of the tasks with this retention mark, newest first, and the next cursor or None."""
         rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, notability, before or TOP, PAGE)]
         return rows, rows[-1].id if len(rows) == PAGE else None
 
-    # -- Searches by users ---------------------------------------------------------------------------------------------
+    # -- User searches -------------------------------------------------------------------------------------------------
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
-        """Find the ids whose hexadecimal form ends with `suffix`, newest first."""
+        """Return the IDs whose hex form ends with `suffix`, newest first."""
         digits = suffix.lower()
         try:
             suffix_bytes = bytes.fromhex(digits[len(digits) % 2 :])
         except ValueError:
             return []
-        # Whole bytes are compared first, which is faster. An id has 16 bytes, and SQL counts them from 1.
+        # Comparing whole bytes first is faster. An ID has 16 bytes, and SQL offsets start at 1.
         found = await self._fetch(queries.ENDING, 17 - len(suffix_bytes), suffix_bytes, len(digits), digits, limit)
         return [row["id"] for row in found]
 
@@ -420,7 +421,8 @@ class PostgresStore:
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Run one step of a search, newest first. Returns the matches, and the next `before` or None at the end.
 
-        A step examines about SCANNED tasks, because a search for something rare would read the whole table.
+        A step examines about SCAN_STEP_TASKS tasks, because a search for something rare would otherwise read the whole
+        table.
         """
         if query.by_position and not query.array:
             keyed = await self._scan_by(POSITION, query)
@@ -431,7 +433,7 @@ class PostgresStore:
         return rows, before or None
 
     async def _scan_by(self, key: str, query: Query, lowest: bytes = b"") -> tuple[list[TaskRow], bytes]:
-        """One step of a search in the order of the SQL expression `key`, which ends at `lowest` at the latest.
+        """Run one search step ordered by the SQL expression `key`, going no lower than `lowest`.
 
         Returns the matches, and the next `before`, which is empty at the end.
         """
@@ -467,7 +469,7 @@ class PostgresStore:
             with suppress(asyncpg.InterfaceError):  # The pool was never used.
                 pool.terminate()
 
-    # The last method, because after it the word `list` means this method and not the type.
+    # Defined last, because it shadows the builtin `list` in the rest of the class body.
 
     async def list(self, query: Query) -> list[TaskRow]:
         return await page_of(self, query)

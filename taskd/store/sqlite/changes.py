@@ -1,6 +1,6 @@
 """Applies a commit to the database, inside an open transaction."""
 
-# ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
+# ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ CHANGING = (
     "retried_as",
     "notability",
 )
-"""The columns of an updated row in the order in which they are sent: everything that can change in a task."""
+"""The columns of an updated row, in wire order: the ID and everything that can change in a task."""
 
 INSERT = f"INSERT INTO tasks ({COLUMNS}) VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"
 UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate(CHANGING, 1) if n > 1)} WHERE id = ?1"
 
-# The same order as protocol.messages.CommitId.rank. The whole row is replaced, so the greatest commit id alone decides
+# Same ordering as protocol.messages.CommitId.rank. The whole row is replaced, so the highest commit ID alone determines
 # what is stored.
 _TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
@@ -50,10 +50,10 @@ _REMOVE_ALL = f"{WITH_COVER} DELETE FROM tasks WHERE id > :after AND id <= :unti
 
 
 def apply(connection: apsw.Connection, write: wire.Write) -> None:
-    """Apply everything in the commit. Raises apsw.Error, StoreError; then the commit may be applied partly.
+    """Apply all changes in a commit. On apsw.Error or StoreError, the commit may be partially applied.
 
-    Rows come first and purges last: if several commits of a leader are combined, a purge is always the last change of a
-    task.
+    Rows are written first and purges last: when several leader commits are combined, a purge is always a task's last
+    change.
     """
     execute = connection.execute
     execute_many = connection.executemany
@@ -92,9 +92,9 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
 
 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:
-    """Delete the tasks in a range of ids that another scheduler has purged.
+    """Delete the tasks in an ID range that another scheduler has purged.
 
-    Those are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
+    These are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
     """
     values = {"after": purge.after, "until": purge.until or TOP, "cover": cover(purge.version_vector)}
     if purge.present:

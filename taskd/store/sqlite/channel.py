@@ -1,4 +1,4 @@
-"""The daemon's end of a socket to a process of its store. Requests and answers are in the same order."""
+"""The daemon's end of a socket to a store process. Responses arrive in request order."""
 
 from __future__ import annotations
 
@@ -15,36 +15,40 @@ from taskd.store.sqlite import wire
 from taskd.util.system.hangs import HangDetector
 
 PING_S = 2.0
-WAITING_MAX = 1000  # Callers that wait. This is far above normal use, so further requests are rejected.
-# Requests that are sent and not answered. The others are not sent yet, so they cost nothing once their caller has left.
+WAITING_MAX = 1000  # Maximum waiting callers. This is far above normal use; further requests are rejected.
+# Maximum requests awaiting a response. The rest are not sent yet, so they cost nothing if their caller is cancelled.
 SENT_MAX = 8
 
 
 class Channel(asyncio.Protocol):
-    """Sends requests on a connected, non-blocking socket. Belongs to the event loop on which it is first used.
+    """Sends requests over a connected, non-blocking socket. Bound to the event loop on which it is first used.
 
-    A protocol and not a stream, because a stream would delay the answer to each commit by one more turn of the loop.
+    This is a protocol rather than a stream, because a stream would delay each commit's response by one loop iteration.
     """
 
     def __init__(self, stream: socket.socket, why_ended: Callable[[], str]) -> None:
-        """`why_ended` returns in words why the other end closed the socket."""
-        self.damage = ""  # the first answer that has called the database damaged
+        """`get_close_reason` returns a message explaining why the other end closed the socket."""
+        self.damage = ""  # from the first response that reported a corrupt database
         self._socket = stream
         self._why_ended = why_ended
         self._connection: asyncio.Task[None] | None = None  # started by the first request
         self._transport: asyncio.Transport | None = None
         self._early_requests: list[bytearray] = []  # made before the transport was ready
         self._callers = 0
-        self._send_permits = asyncio.Semaphore(SENT_MAX)  # held until the answer, even if the caller has left
-        self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # for the requests that are sent
+        self._send_permits = asyncio.Semaphore(SENT_MAX)  # held until the response, even if cancelled
+        self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # one per request in flight
         self._answer_count = 0
         self._hang_detector: HangDetector | None = None
         self._incoming = bytearray()
-        self._end_reason = ""  # why the channel has ended; empty while it is open
+        self._end_reason = ""  # empty while the channel is open
 
     async def ask(self, request: Struct) -> wire.Answer:
-        """The answer to a request. Raises StoreError if the request cannot be encoded or answered, or the other end is
-        gone; Overloaded."""
+        """Send a request and return its response.
+
+        Raises:
+            StoreError: The request could not be encoded or failed, or the channel is closed.
+            Overloaded: Too many callers are waiting.
+        """
         if self._end_reason:
             raise StoreError(self._end_reason)
         if self._callers >= WAITING_MAX:
@@ -65,15 +69,15 @@ class Channel(asyncio.Protocol):
         return answer
 
     async def watch(self, pid: int, on_hung: Callable[[], None]) -> None:
-        """Ping the other process until cancelled, and call `on_hung` if it hangs.
+        """Ping the store process until cancelled, and call `on_hung` if it hangs.
 
-        `pid` is watched at first. Each answer then names the process that really serves this socket, which may be a
-        fork.
+        `pid` is watched initially. Each response then identifies the process that actually serves this socket, which
+        may be a fork.
         """
         self._hang_detector = HangDetector(self._awaited_answer, on_hung, pid)
         with contextlib.closing(self._hang_detector):
             while True:
-                with contextlib.suppress(StoreError, Overloaded):  # An end is reported through `why_ended`.
+                with contextlib.suppress(StoreError, Overloaded):  # A close is reported via `get_close_reason`.
                     answer = await self.ask(wire.Ping())
                     assert isinstance(answer, wire.Alive), answer
                     self._hang_detector.pid = answer.pid
@@ -81,15 +85,17 @@ class Channel(asyncio.Protocol):
 
     @property
     def waited_s(self) -> float:
-        """For how long `watch` has seen no answer, although one is due."""
+        """How long `watch` has been waiting for a pending response."""
         return self._hang_detector.waited_s if self._hang_detector is not None else 0.0
 
     def _awaited_answer(self) -> int | None:
-        """The sequence number of the answer that is due, or None. The hang detector takes a change as progress."""
+        """Return the sequence number of the pending response, or None. The hang detector treats a change as
+        progress.
+        """
         return self._answer_count if self._waiting else None
 
     async def _exchange(self, data: bytearray) -> wire.Answer:
-        """Send an encoded request as soon as fewer than SENT_MAX are unanswered, and wait for its answer."""
+        """Send an encoded request once fewer than IN_FLIGHT_MAX are pending, and wait for its response."""
         await self._send_permits.acquire()
         if self._end_reason:
             self._send_permits.release()
@@ -105,7 +111,7 @@ class Channel(asyncio.Protocol):
         return await future
 
     async def _stay_connected(self) -> None:
-        """Own the transport until this task is cancelled: by `_end`, or because the event loop ends first."""
+        """Own the transport until this task is cancelled, by `_close_with_reason` or by event loop shutdown."""
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_unix_connection(lambda: self, sock=self._socket.dup())
@@ -126,7 +132,7 @@ class Channel(asyncio.Protocol):
             self._end(self._why_ended())
 
     def data_received(self, data: bytes) -> None:
-        """Give each complete answer to the oldest request."""
+        """Deliver each complete response to the oldest pending request."""
         if self._end_reason:
             return
         self._incoming += data
@@ -154,8 +160,8 @@ class Channel(asyncio.Protocol):
         self._end_reason = reason
         if self._connection is not None:
             self._connection.cancel()
-        # The transport closes its copy of the socket in a later turn of the loop. That is too late for
-        # `SQLiteStore.close`, which blocks until the process has seen the end of the stream.
+        # The transport closes its duplicate of the socket in a later loop iteration. That is too late for
+        # `SQLiteStore.close`, which blocks until the process has seen EOF.
         self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         for future in self._waiting:
@@ -166,5 +172,5 @@ class Channel(asyncio.Protocol):
         self._early_requests.clear()
 
     def close(self) -> None:
-        """Close. Callers that are still waiting get a StoreError."""
+        """Close the channel. Callers that are still waiting get a StoreError."""
         self._end("the database is closed")

@@ -1,7 +1,7 @@
-"""Copies a database while it is in use, in a separate process, and prepares a copy for use as a database.
+"""Backs up a live database in a separate process, and prepares a backup for restore.
 
-VACUUM INTO makes the copy from one snapshot. Later commits continue, and are not in the copy. The backup interface of
-SQLite would start again after each commit.
+VACUUM INTO copies a single snapshot; later commits proceed and are not included. SQLite's backup API would restart
+after each commit.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_
 from taskd.util.system import linux
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
-# Jobs that were submitted after a backup may still run, and scripts may still have their numbers. So a restore skips
-# job numbers: a random amount, because the same backup can be restored twice.
+# Jobs submitted after a backup may still be running, and scripts may still have their numbers. A restore therefore
+# skips ahead in job numbers, by a random amount because the same backup can be restored twice.
 SKIPPED_COUNTS = range(1_000_000, 10_000_000)
 _SKIP_COUNTS = f"""INSERT INTO metadata
     SELECT 'mark', '', :name, {EMPTY_BLOB}, :counts, 0, epoch, node_id, boot, lsn, epoch, node_id, boot, lsn
@@ -37,7 +37,7 @@ DAMAGED_STATUS = 3  # The exit code if the database is damaged.
 
 
 class Snapshot(Struct, frozen=True):
-    """A finished copy."""
+    """Metadata of a finished database backup."""
 
     schema: int
     store_id: str  # 32 hexadecimal digits
@@ -46,7 +46,7 @@ class Snapshot(Struct, frozen=True):
 
 
 def snapshot(database: Path, target: Path) -> Snapshot:
-    """Copy a database as it is now to a new file. Raises StoreError."""
+    """Copy a consistent snapshot of a database to a new file. Raises StoreError."""
     try:
         with contextlib.closing(open_reader(database)) as connection:
             connection.pragma("synchronous", "off")  # The caller makes the copy durable.
@@ -57,7 +57,7 @@ def snapshot(database: Path, target: Path) -> Snapshot:
 
 
 def describe(target: Path) -> Snapshot:
-    """Return the schema version, store id, size and checksum of a finished copy. Raises StoreError."""
+    """Return the schema version, store ID, size and checksum of a finished backup. Raises StoreError."""
     try:
         with contextlib.closing(open_reader(target)) as connection:
             schema = connection.pragma("user_version")
@@ -74,8 +74,10 @@ def describe(target: Path) -> Snapshot:
 
 
 def main(arguments: list[str]) -> None:
-    """The process, with the arguments DATABASE TARGET PARENT. Prints the result as JSON to stdout, or an error to
-    stderr."""
+    """Entry point of the backup process, with the arguments DATABASE TARGET PARENT.
+
+    Prints the result as JSON to stdout, or an error to stderr.
+    """
     database, target, parent = arguments
     with contextlib.suppress(OSError):  # A sandbox may forbid the call.
         linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -91,18 +93,20 @@ def main(arguments: list[str]) -> None:
 
 
 def checkpoint(database: Path) -> None:
-    """Move the write-ahead log of an unused database into it, so that the file is complete. A damaged database
-    stays unchanged."""
+    """Checkpoint an unused database's write-ahead log, so that the main file is complete.
+
+    A corrupt database is left unchanged.
+    """
     with contextlib.suppress(apsw.Error), contextlib.closing(open_writer(database)) as connection:
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
 def adopt(path: Path) -> None:
-    """Check the copy at `path`, upgrade it and give it its own identity, so that a scheduler can start from it.
+    """Verify and upgrade the backup at `path`, and give it a new identity so that a scheduler can start from it.
 
-    It gets a new store id, because the original may still be in use. It contains only what existed when the copy was
-    made, so its scheduler looks for others before it leads, like one with an empty disk. Raises StoreError if it is
-    damaged, newer than this version, or not ours.
+    It gets a new store ID, because the original may still be in use. Its contents may be stale, so its scheduler
+    searches for others before leading, like one with an empty disk. Raises StoreError if it is corrupt, newer than this
+    version, or not a taskd database.
     """
     try:
         with contextlib.closing(apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)) as connection:

@@ -1,10 +1,10 @@
-"""The process that commits for a store. Two forks of it do long reads: one for the node itself, one for users.
+"""The store's writer process. It forks two readers for long reads: one for the node itself and one for users.
 
-These are not threads, because a thread next to a busy one waits for the interpreter lock at each step of SQLite: see
-docs/decisions/0001-sqlite-writer-process.md. Each process has its own socket and ends when that is closed, so it
-survives the daemon by at most one commit.
+These are processes rather than threads, because a thread competing with a busy one waits for the GIL at every SQLite
+step; see docs/decisions/0001-sqlite-writer-process.md. Each process has its own socket and exits when it closes, so it
+outlives the daemon by at most one commit.
 
-Its arguments are DATABASE WRITER COMMITS READS SEARCHES: the path, the right to write as hexadecimal digits
+The arguments are DATABASE WRITER COMMITS READS SEARCHES: the path, the writer token in hex
 (schema.StoreIdentity.writer), and the file descriptors of the three sockets.
 """
 
@@ -32,10 +32,10 @@ CHECKPOINT_PAGES = 1000
 
 
 class Writer:
-    """The only writer of a database. One commit at a time."""
+    """The sole writer of a database. Writes one commit at a time."""
 
     def __init__(self, path: Path, writer: bytes) -> None:
-        """Open the database with the token `writer`, which gives the right to write. Raises StoreError."""
+        """Open the database. `writer_token` grants exclusive write access. Raises StoreError."""
         self._path = path
         self._writer_token = writer
         self._log_pages = 0
@@ -49,10 +49,11 @@ class Writer:
             raise explain(error, path) from error
 
     def commit(self, write: wire.Write) -> None:
-        """Make everything durable, or nothing. Raises NoRoom if nothing was written, and StoreError if that is unknown.
+        """Write a commit atomically and durably.
 
-        After a disk error nothing more is written. A failed fsync must never be repeated: the kernel may have dropped
-        the data and would report success.
+        Raises NoRoom if nothing was written, and StoreError if the outcome is unknown. After a disk error, all further
+        commits fail. A failed fsync must never be retried: the kernel may have dropped the data and would report
+        success.
         """
         if self._broken is not None:
             raise self._broken
@@ -74,7 +75,7 @@ class Writer:
             raise StoreError(f"{self._path}: {error}") from error
 
     def _commit(self, write: wire.Write) -> None:
-        """Apply the changes in one transaction, unless another taskd has taken over the right to write."""
+        """Apply the changes in one transaction, unless another taskd has taken over as the writer."""
         execute = self.connection.execute
         execute("BEGIN IMMEDIATE")
         if execute("SELECT value FROM meta WHERE key = 'writer'").get != self._writer_token:
@@ -93,12 +94,12 @@ class Writer:
             self._broken = explain(error, self._path)
 
     def _note_log_size(self, _connection: apsw.Connection, _name: str, log_pages: int) -> int:
-        """SQLite's hook after each commit: remember the size of the write-ahead log for `checkpoint`."""
+        """WAL hook, called after each commit: record the size of the write-ahead log for `checkpoint`."""
         self._log_pages = log_pages
         return apsw.SQLITE_OK
 
     def checkpoint(self) -> None:
-        """Move a large log into the database."""
+        """Checkpoint the write-ahead log if it is large enough."""
         if self._log_pages < CHECKPOINT_PAGES or self._broken is not None:
             return
         self._log_pages = 0
@@ -110,12 +111,12 @@ class Writer:
             pass  # A reader holds the log, or the disk is full. The log grows, and the next commit tries again.
 
     def maintain(self) -> None:
-        """Run a checkpoint and refill the reserve, if needed. To be called after an answer was sent."""
+        """Checkpoint and refill the disk reserve if needed. Call after sending a response."""
         self.checkpoint()
         self._reserve.fill()
 
     def close(self) -> None:
-        """Move the log into the database and close it. After a disk error, only close it."""
+        """Checkpoint and close the database. After a disk error, skip the checkpoint."""
         self._reserve.release()
         if self._broken is not None:
             self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
@@ -123,7 +124,7 @@ class Writer:
 
 
 def serve_commits(stream: socket.socket, database: Writer) -> None:
-    """Answer wire.Write until the socket is closed."""
+    """Serve wire.Write requests until the socket is closed."""
 
     def answer(body: bytes) -> wire.Answer:
         try:
@@ -136,7 +137,7 @@ def serve_commits(stream: socket.socket, database: Writer) -> None:
 
 
 def serve_reads(stream: socket.socket, path: Path) -> None:
-    """Answer wire.Read until the socket is closed."""
+    """Serve wire.Read requests until the socket is closed."""
     try:
         connection = open_reader(path)
     except apsw.Error as error:
@@ -185,14 +186,14 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
 
 
 def refuse(stream: socket.socket, error: StoreError) -> None:
-    """Answer every request with the same error, until the socket is closed."""
+    """Respond to every request with the same error until the socket is closed."""
     _serve(stream, lambda _body: wire.Failed(error.message))
 
 
 def _serve(
     stream: socket.socket, answer: Callable[[bytes], wire.Answer], then: Callable[[], None] = lambda: None
 ) -> None:
-    """Answer requests and pings until the socket is closed. `then` runs after each answer, except after pings."""
+    """Serve requests and pings until the socket is closed. `after_response` runs after each non-ping response."""
     with stream, stream.makefile("rb") as requests:
         while (body := wire.receive(requests)) is not None:
             is_ping = body == wire.PING_BODY
@@ -228,7 +229,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _start_reader(stream: socket.socket, streams: list[socket.socket], path: Path) -> int:
-    """Fork a reader that serves one of the sockets. Returns its process id."""
+    """Fork a reader that serves `stream`, and return its PID."""
     reader = os.fork()
     if reader == 0:
         for other in streams:

@@ -1,14 +1,13 @@
-"""Reads the database. Plain functions on a connection; they raise apsw.Error.
+"""Read queries: plain functions on a connection that raise apsw.Error.
 
-Long reads are split into slices. A slice looks at a limited number of tasks, newest first for users and by id for
-schedulers, and returns where the next one starts. So no reader delays others or keeps the write-ahead log from being
-emptied, however many tasks there are.
+Long reads are split into slices. A slice examines a bounded number of tasks (newest first for users, in ID order for
+schedulers) and returns a cursor for the next one. So no matter how many tasks there are, no reader delays others or
+blocks write-ahead log checkpoints.
 
-That position is the *cursor*: an id that the caller passes as `before` or `after`. It is empty at the start and at the
-end.
+A cursor is an ID that the caller passes as `before` or `after`. It is empty at the start and at the end.
 """
 
-# ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
+# ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
 from __future__ import annotations
 
@@ -53,14 +52,14 @@ from taskd.store.sqlite.expressions import (
 from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
-SLICE_IDS = 100_000  # Tasks in one slice if only their ids are needed, which come from the index alone.
+SLICE_IDS = 100_000  # Tasks per slice if only IDs are needed, which is an index-only scan.
 SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
-UNFINISHED_ROWS = 10_000  # Unfinished tasks in one answer: about 30 ms.
-LACKING_ROWS = 500  # Rows in one answer of `lacking`, which goes to another scheduler as one message.
-LACKING_BYTES = 1 << 20  # Bytes of specs and records in one answer of `lacking`. A single row may be larger.
-FETCH_IDS = 2000  # Ids in one request to read tasks.
-IDS = 20_000  # Ids in one answer of `ids`.
-NOTABLE_ROWS = 5000  # Tasks in one answer of `notable`.
+UNFINISHED_ROWS = 10_000  # Unfinished tasks per response: about 30 ms.
+LACKING_ROWS = 500  # Rows per `missing_rows` response, which is sent to another scheduler as one message.
+LACKING_BYTES = 1 << 20  # Spec and record bytes per `missing_rows` response. A single row may be larger.
+FETCH_IDS = 2000  # IDs per request to read tasks.
+IDS = 20_000
+NOTABLE_ROWS = 5000  # Tasks per `retained` response.
 USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
@@ -96,8 +95,8 @@ encode_json = msgspec.json.Encoder().encode
 _decode_term = msgspec.json.Decoder(Term).decode
 _decode_commit_id = msgspec.json.Decoder(CommitId).decode
 
-# Whether the version vector `:cover` covers the last change of a task. The casts give the columns the same type as in
-# the table. Without them SQLite cannot use the index and would compare each task with every commit id.
+# Whether the version vector `:cover` covers a task's last change. The casts match the table's column types; without
+# them SQLite cannot use the index and would compare each task with every commit ID.
 WITH_COVER = """WITH cover (epoch, node_id, boot, lsn) AS MATERIALIZED (
     SELECT CAST(value ->> '$[0][0]' AS INTEGER), CAST(value ->> '$[0][1]' AS INTEGER),
         CAST(value ->> '$[0][2]' AS INTEGER), CAST(value ->> '$[1]' AS INTEGER)
@@ -121,7 +120,10 @@ _LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoin
 
 
 def load(connection: apsw.Connection) -> Loaded:
-    """What a scheduler needs at start, except tasks. Also raises msgspec.DecodeError if the database is damaged."""
+    """Load the state that a scheduler needs at startup, except tasks.
+
+    Also raises msgspec.DecodeError if the database is corrupt.
+    """
     with connection:  # The transaction gives all reads the same snapshot.
         meta = dict(
             connection.execute(
@@ -153,12 +155,12 @@ def load(connection: apsw.Connection) -> Loaded:
 
 
 def moved_to(connection: apsw.Connection) -> object:
-    """The shared database that has these tasks now, as text; None if they are here."""
+    """Return the URL of the shared database that the tasks were moved to, or None."""
     return connection.execute("SELECT CAST(value AS TEXT) FROM meta WHERE key = 'moved'").get
 
 
 def size_bytes(connection: apsw.Connection, ids: Sequence[bytes]) -> float:
-    """The size of the specs and records of these tasks. SQLite finds the length of a blob without reading it."""
+    """Return the total size of these tasks' specs and records. SQLite gets a blob's length without reading it."""
     if not ids:
         return 0
     total = connection.execute(_SIZE, (apsw.carray(tuple(ids)),)).get
@@ -167,26 +169,26 @@ def size_bytes(connection: apsw.Connection, ids: Sequence[bytes]) -> float:
 
 
 def get(connection: apsw.Connection, ids: Sequence[bytes]) -> list[TaskRow]:
-    """The rows of those ids that exist, in the order of `ids`."""
+    """Return the rows for those of `ids` that exist, in the same order."""
     if not ids:
         return []
     return [TaskRow(*row) for row in connection.execute(_GET, (apsw.carray(tuple(ids)),))]
 
 
 def existing(connection: apsw.Connection, ids: list[bytes]) -> set[bytes]:
-    """Which of these ids exist."""
+    """Return the subset of `ids` that exist."""
     if not ids:
         return set()
     return {id for (id,) in connection.execute(_EXISTING, (apsw.carray(tuple(ids)),))}
 
 
 def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
-    """Ids of the Slurm jobs with this number, newest first."""
+    """Return the IDs of the Slurm jobs with this number, newest first."""
     return [id for (id,) in connection.execute(_JOBS, (number, limit))]
 
 
 def cover(version_vector: Sequence[CommitId]) -> bytes:
-    """A version vector as the parameter `:cover` of WITH_COVER."""
+    """Encode a version vector as the `:cover` parameter of WITH_COVER."""
     return encode_json(version_vector)
 
 
@@ -194,8 +196,7 @@ def cover(version_vector: Sequence[CommitId]) -> bytes:
 
 
 def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
-    """One slice of the matching tasks, newest first, at most `limit`; and `before` of the next slice, empty at the
-    end."""
+    """Return one slice of up to `limit` matching tasks, newest first, and the next cursor."""
     if not query.by_position or query.array:
         return _scan_by_id(connection, query, limit)
     keyed = _scan_keyed(connection, query, limit)
@@ -206,7 +207,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
 def _scan_by_id(
     connection: apsw.Connection, query: Query, limit: int, lowest: bytes = b"", extra: str = ""
 ) -> tuple[list[TaskRow], bytes]:
-    """One slice in the order of ids, which ends at `lowest` at the latest. `extra` is a further condition."""
+    """Scan one slice in descending ID order, going no lower than `lowest`. `extra` is an additional condition."""
     index_and_where, conditions, values = _conditions(query)
     first, top = range_of(query.array)
     before = min(query.before or TOP, top)
@@ -221,7 +222,7 @@ def _scan_by_id(
 
 
 def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[TaskRow], bytes]:
-    """One slice of the keyed tasks, in the order of their list positions."""
+    """Scan one slice of the keyed tasks, ordered by list position."""
     by_id, conditions, values = _conditions(query)
     source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {POSITION} < ?"
     order = f"ORDER BY {POSITION} DESC"
@@ -235,7 +236,7 @@ def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[
 
 
 def _matching_rows(found: apsw.Cursor, query: Query, limit: int) -> tuple[list[TaskRow], bool]:
-    """The rows that have the labels of the query, and whether their number or size has cut the result short."""
+    """Return the rows that have the query's labels, and whether the result was truncated by count or size."""
     rows: list[TaskRow] = []
     size_bytes = 0
     for values in found:
@@ -250,8 +251,7 @@ def _matching_rows(found: apsw.Cursor, query: Query, limit: int) -> tuple[list[T
 
 
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
-    """One slice of the ids whose hexadecimal form ends with this text, newest first; and `before` of the next. The
-    search stops after `limit` ids."""
+    """Return one slice of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
     before = before or TOP
     end = _end_of_slice(connection, _BY_ID, before, SLICE_IDS)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ENTRY} AND substr(hex(id), ?) = ?
@@ -261,7 +261,7 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
 
 
 def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
-    """One slice of the counts of an array's entries by state; and `before` of the next slice."""
+    """Count one slice of an array's tasks by state. Also return the next cursor."""
     first, top = range_of(array)
     before = before or top
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
@@ -270,13 +270,13 @@ def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dic
 
 
 def notable(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[NotableRow], bytes]:
-    """One slice of the tasks that this mark keeps from being purged, newest first; and the next cursor."""
+    """Return one slice of the tasks with this retention mark, newest first, and the next cursor."""
     rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (notability, before or TOP, NOTABLE_ROWS))]
     return rows, rows[-1].id if len(rows) == NOTABLE_ROWS else b""
 
 
 def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
-    """Return the lowest id of a slice of `tasks` rows of `index` below `before`; empty if fewer rows are left."""
+    """Return the lowest ID in a slice of `tasks` rows of `index` below `before`; empty if fewer rows remain."""
     sql = f"SELECT id FROM tasks {index} AND id < ? ORDER BY id DESC LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (before, tasks - 1)).get
     assert end is None or isinstance(end, bytes)
@@ -298,7 +298,7 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         ("owner", query.owners),
         ("name", query.names),
     ):
-        # No text of a task contains a NUL, and an array of texts cannot contain one.
+        # Task fields never contain NUL, and a carray of strings cannot hold one.
         possible = tuple(text for text in wanted if "\0" not in text)
         if possible:
             conditions += f" AND {column} IN carray(?)"
@@ -327,14 +327,14 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {IS_NOT_SUPERSEDED}", values
 
 
-# -- Long reads in slices, by id ---------------------------------------------------------------------------------------
+# -- Long reads in slices, in ID order ---------------------------------------------------------------------------------
 
 
 def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
-    """One slice of the unfinished tasks; and `after` of the next slice, empty at the end. Also raises
-    msgspec.DecodeError if the database is damaged.
+    """Return one slice of the unfinished tasks, and the next cursor.
 
-    Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
+    Most tasks enter the backlog as summaries; `sift` yields those whose full rows must be read. Also raises
+    msgspec.DecodeError if the database is corrupt.
     """
     backlog_loader = BacklogLoader()
     size_bytes = 0
@@ -353,7 +353,7 @@ def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
 def lacking(
     connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
 ) -> tuple[list[TaskRow], bytes]:
-    """One slice of the tasks whose last change is not covered by `version_vector`; and `after` of the next slice."""
+    """Return one slice of the tasks whose last change `version_vector` does not cover, and the next cursor."""
     end = _upper_end_of_slice(connection, after, TOP)
     values = {"cover": cover(version_vector), "after": after, "until": end or TOP, "limit": LACKING_ROWS}
     rows, is_cut = _rows(connection.execute(_LACKING, values), LACKING_BYTES)
@@ -361,25 +361,25 @@ def lacking(
 
 
 def fetch(connection: apsw.Connection, ids: list[bytes]) -> tuple[list[TaskRow], bytes]:
-    """The rows of those ids that exist, as many as fit; and the last id that was read, empty if all were."""
+    """Return as many rows for `ids` as fit in a slice, and the last ID read (empty if all were read)."""
     rows, is_cut = _rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), SLICE_BYTES)
     return rows, rows[-1].id if is_cut else b""
 
 
 def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
-    """The states of those tasks that exist."""
+    """Return the states of those of `ids` that exist."""
     return dict(connection.execute(_STATES, (apsw.carray(tuple(ids)),)))
 
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
-    """One slice of all ids; and `after` of the next slice."""
+    """Return one slice of all IDs, and the next cursor."""
     found = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS))
     ids = [id for (id,) in found]
     return ids, ids[-1] if len(ids) == IDS else b""
 
 
 def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
-    """The sums of one slice of all tasks. Also raises msgspec.DecodeError if the database is damaged."""
+    """Sum the usage of one slice of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
     values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
         return add_up(rows, query)
@@ -388,11 +388,11 @@ def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> Usage
 def ended(
     connection: apsw.Connection, before_utc: float, old_commits: Sequence[CommitId], after: bytes, limit: int
 ) -> tuple[list[bytes], bytes]:
-    """Return up to `limit` ids of tasks that can be purged, from one slice; and the next cursor.
+    """Return up to `limit` purgeable task IDs from one slice, and the next cursor.
 
-    These tasks ended before `before_utc`, and `old_commits` covers their last change. An id contains its time of
-    creation, so ids later than `before_utc` are not examined. If a slice ends among the entries of an array that must
-    stay, the cursor skips the rest of them.
+    These tasks finished before `before_utc`, and `old_commits` covers their last change. IDs embed their creation time,
+    so IDs later than `before_utc` are not examined. If a slice ends inside an array that must be kept, the cursor skips
+    the rest of its tasks.
     """
     until = last_id_of(before_utc)
     end = _upper_end_of_slice(connection, after, until)
@@ -400,14 +400,14 @@ def ended(
     found = [id for (id,) in connection.execute(_OLD, {**old, "after": after, "until": end or until, "limit": limit})]
     if len(found) == limit:
         end = found[-1]
-    can_purge = cache(partial(_can_purge, connection, old))  # Entries of one array begin with the same bytes.
+    can_purge = cache(partial(_can_purge, connection, old))  # An array's tasks share an ID prefix.
     if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]):
         end = entry_id(end, NUMBER_MAX)
     return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], end
 
 
 def _can_purge(connection: apsw.Connection, old: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
-    """Whether an old task can be purged. An entry can if its array is old too. An array can if no entry is left."""
+    """Whether an old task can be purged. An array task can if its array is old too; an array, once it has no tasks."""
     if is_array(id):
         return connection.execute(_FINISHED, range_of(id)).get is None
     if not is_entry(id):
@@ -417,7 +417,7 @@ def _can_purge(connection: apsw.Connection, old: dict[str, apsw.SQLiteValue], id
 
 
 def _rows(found: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool]:
-    """The rows found, and whether the result was cut short because of its size."""
+    """Read rows from `cursor` up to `bytes_max`. Also return whether the result was truncated."""
     rows: list[TaskRow] = []
     size_bytes = 0
     for values in found:
@@ -430,7 +430,7 @@ def _rows(found: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool]:
 
 
 def _upper_end_of_slice(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
-    """The highest id of the slice. For the last slice it is empty, and the slice ends at `until`."""
+    """Return the highest ID in the slice, or b"" for the last slice, which ends at `until`."""
     sql = f"SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? ORDER BY id LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (after, until, SLICE_TASKS - 1)).get
     assert end is None or isinstance(end, bytes)

@@ -1,7 +1,7 @@
-"""Reserves space next to the database and releases it when the disk is full.
+"""Reserves disk space next to the database, and releases it when the disk is full.
 
-People who fill a disk usually notice and free space again. Until then results and cancellations have to be written, and
-a restarted scheduler has to open its database. The reserve provides the space for both.
+Whoever fills a disk usually notices and frees space again. Until then, results and cancellations still have to be
+written, and a restarted scheduler has to open its database. The reserve provides the space for both.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SHARED_MEMORY_BYTES = 256 << 10  # Enough for a write-ahead log of 256 MiB.
 
 
 class Reserve:
-    """The file that occupies the space. It exists while the database is open, unless the disk is too full for it."""
+    """A ballast file. It exists while the database is open, unless the disk is too full for it."""
 
     def __init__(self, database: Path) -> None:
         self._path = f"{database}-reserve"
@@ -27,8 +27,7 @@ class Reserve:
         self._next_check_at = 0.0
 
     def fill(self) -> None:
-        """Create the reserve if it is missing and at least as much space stays free. Cheap, so it can be called
-        often."""
+        """Create the reserve if it is missing and at least as much space would remain free. Cheap to call often."""
         now = time.monotonic()
         if self._is_filled or now < self._next_check_at:
             return
@@ -43,7 +42,7 @@ class Reserve:
             self.release()
 
     def make_room(self) -> None:
-        """Release the space before the database is opened. Raises OSError if the disk is still too full."""
+        """Release the reserve before opening the database. Raises OSError if the disk is still too full."""
         self.release()
         try:
             _allocate(self._path, OPENING_BYTES)
@@ -51,7 +50,7 @@ class Reserve:
             self.release()
 
     def release(self) -> bool:
-        """Release the space. Returns whether there was any, perhaps from an earlier process."""
+        """Delete the reserve file, and return whether it existed (possibly left by an earlier process)."""
         self._is_filled = False
         try:
             os.unlink(self._path)
@@ -61,11 +60,11 @@ class Reserve:
 
 
 def allocate_shared_memory(database: Path) -> None:
-    """Allocate the whole file with the shared index of the write-ahead log.
+    """Preallocate the write-ahead log's shared-memory index file.
 
-    SQLite extends that file by one byte for each 4 KiB. With smaller disk blocks, writing to the rest of a page on a
-    full disk kills the process (SIGBUS). To be called while another process has the database open, and before this one
-    opens it: closing the file releases all locks of this process on it.
+    SQLite extends that file by writing one byte per 4 KiB. With smaller disk blocks, writing to the rest of a page on a
+    full disk kills the process with SIGBUS. Call this while another process has the database open and before this one
+    opens it, because closing the file releases all of this process's locks on it.
     """
     with contextlib.suppress(OSError):
         _allocate(f"{database}-shm", SHARED_MEMORY_BYTES)

@@ -1,4 +1,4 @@
-"""The database file: which versions of SQLite may open it, and how it is recognised, created, upgraded and opened."""
+"""The SQLite database file: library version checks, format detection, creation, upgrade and opening."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class StoreIdentity(Struct, frozen=True):
     """The result of opening a database."""
 
     store_id: bytes  # 16 random bytes, generated when the database is created
-    # 16 random bytes, new each time the database is opened. Only the process that has these bytes may write.
+    # 16 random bytes, regenerated each time the database is opened. Only the process with this token may write.
     writer: bytes
 
 
 def check_library(version: str, compile_options: tuple[str, ...]) -> None:
-    """Refuse a version of SQLite that can lose commits or lacks features. Raises StoreError.
+    """Raise StoreError if this SQLite version can lose commits or is missing required features.
 
-    Up to 3.51.2, a checkpoint at the same time as a commit can corrupt a database in WAL mode. This is fixed in 3.51.3
-    and in two older branches.
+    Up to 3.51.2, a checkpoint concurrent with a commit can corrupt a database in WAL mode. This is fixed in 3.51.3 and
+    in two older branches.
     """
     numbers = tuple(int(part) for part in version.split("."))
     is_fixed = numbers >= (3, 51, 3) or (3, 50, 7) <= numbers < (3, 51) or (3, 44, 6) <= numbers < (3, 45)
@@ -60,10 +60,10 @@ def check_library(version: str, compile_options: tuple[str, ...]) -> None:
 
 
 def prepare(path: Path) -> StoreIdentity:
-    """Create or upgrade the database and become its only writer. Processes that opened it before can no longer write.
+    """Create or upgrade the database and become its sole writer, locking out processes that opened it earlier.
 
-    Raises NoRoom if the disk is full, even after releasing the reserve. Raises StoreError if the file is not ours,
-    newer than this version, damaged, or cannot be written. In both cases nothing was changed.
+    Raises NoRoom if the disk is full even after releasing the reserve. Raises StoreError if the file is not a taskd
+    database, is newer than this version, is corrupt, or is not writable. In both cases nothing was changed.
     """
     check_library(apsw.sqlite_lib_version(), apsw.compile_options)
     try:
@@ -84,7 +84,7 @@ def prepare(path: Path) -> StoreIdentity:
 
 
 def open_writer(path: Path, *, is_new: bool = False) -> apsw.Connection:
-    """A connection that can write. It runs checkpoints only on request. Raises apsw.Error, StoreError."""
+    """Open a writable connection with automatic checkpoints disabled. Raises apsw.Error, StoreError."""
     connection = _open(path, apsw.SQLITE_OPEN_READWRITE)
     if is_new:
         connection.pragma("page_size", PAGE_BYTES)  # Has no effect on a database that already has pages.
@@ -99,12 +99,12 @@ def open_writer(path: Path, *, is_new: bool = False) -> apsw.Connection:
 
 
 def open_reader(path: Path) -> apsw.Connection:
-    """A connection that cannot write. Raises apsw.Error."""
+    """Open a read-only connection. Raises apsw.Error."""
     return _open(path, apsw.SQLITE_OPEN_READONLY)
 
 
 def explain(error: apsw.Error, path: Path) -> StoreError:
-    """The error message for an error of SQLite."""
+    """Translate an SQLite error into a StoreError with advice."""
     text = str(error)
     code = apsw.mapping_extended_result_codes.get(getattr(error, "extendedresult", 0))
     if isinstance(code, str):

@@ -1,8 +1,8 @@
-"""The database of a scheduler: SQLite in WAL mode, with an fsync for each commit.
+"""The SQLite store: WAL mode, with an fsync per commit.
 
-Short reads by key run here, on the event loop, on a read-only connection. Commits and long reads run in separate
-processes (process.py), so that neither an fsync nor a long search blocks the loop. Searches by users have their own
-process, so they never delay the node's own reads.
+Short reads by key run on the event loop, using a read-only connection. Commits and long reads run in separate processes
+(process.py), so that neither an fsync nor a long search blocks the loop. User searches have a dedicated process, so
+they never delay the node's internal reads.
 """
 
 from __future__ import annotations
@@ -40,24 +40,24 @@ from taskd.store.usage import UsageQuery, UsageSlice
 from taskd.util.formats.problem import Problem
 from taskd.util.system import subprograms
 
-CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
-KILLED_S = 2.0  # Time for a killed process to exit. It stays for as long as its disk hangs.
-UNANSWERED_S = 15.0  # A request that takes longer is a problem, even if its process still works.
-EXIT_S = 0.1  # When a process dies, its sockets close a moment before its exit status is known.
-# The requested size of socket buffers; the kernel may grant less. A usual commit is sent in one write.
+CLOSE_S = 30.0  # For the last commit and checkpoint. The process is then killed, which loses nothing durable.
+KILLED_S = 2.0  # For a killed process to exit. It lingers as long as its disk hangs.
+UNANSWERED_S = 15.0  # A slower request is reported as a problem, even if its process is still working.
+EXIT_S = 0.1  # A dying process's sockets close slightly before its exit status is available.
+# Requested socket buffer size; the kernel may grant less. A typical commit is sent in one write.
 SOCKET_BYTES = 1 << 20
 
 ROWS_ON_LOOP = 200
 BYTES_ON_LOOP = 256 << 10
 ENDED_IDS_MAX = 5000
-ENDED_SLICES_MAX = 10  # Slices that one call of `ended_before` reads: about 50 ms.
+ENDED_SLICES_MAX = 10  # Slices read per `finished_before` call: about 50 ms.
 
 _changing = attrgetter(*CHANGING)
 _encode_json = msgspec.json.Encoder().encode
 
 
 class SQLiteStore:
-    """See store.base.Store. To be used by one event loop, and by one process at a time."""
+    """Implements store.base.Store. Use from one event loop, and from one process at a time."""
 
     is_shared = False
 
@@ -95,16 +95,16 @@ class SQLiteStore:
         self._reader = reader
         self._process = process
         self._commits = Channel(commits, self._on_socket_closed)
-        self._reads = Channel(reads, self._on_socket_closed)  # the node's own long reads
-        self._searches = Channel(searches, self._on_socket_closed)  # searches by users
+        self._reads = Channel(reads, self._on_socket_closed)  # the node's internal long reads
+        self._searches = Channel(searches, self._on_socket_closed)  # user searches
         self._channels = (self._commits, self._reads, self._searches)
         self._has_hung = False
         self._large_read = asyncio.Lock()
         self._is_closed = False
-        self._damage = ""  # the first error that has called the database damaged
+        self._damage = ""  # from the first error that reported corruption
 
     def problems(self) -> list[Problem]:
-        """What is wrong with this database now."""
+        """Return this database's current problems."""
         return self._damage_problems() + self._silence_problems()
 
     def _silence_problems(self) -> list[Problem]:
@@ -114,7 +114,7 @@ class SQLiteStore:
         return [Problem("database", f"the database {self.path} does not answer", advice, subject="no answer")]
 
     def _damage_problems(self) -> list[Problem]:
-        """The damage that any read has met. It concerns the whole node, and not only the caller who got the error."""
+        """Report corruption found by any read. It affects the whole node, not just the caller that got the error."""
         damage = self._damage or self._reads.damage or self._searches.damage
         if not damage:
             return []
@@ -125,7 +125,7 @@ class SQLiteStore:
         return [Problem("database", f"the database {self.path} is damaged", advice, detail=damage)]
 
     def record_if_damage(self, error: StoreError) -> StoreError:
-        """Return an error of this database, after noting it for `problems` if it reports damage."""
+        """Record `error` for `problems` if it reports corruption, and return it."""
         if isinstance(error, DatabaseDamaged):
             self._damage = self._damage or error.message
         return error
@@ -133,9 +133,10 @@ class SQLiteStore:
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     async def commit(self, commit: Commit) -> None:
-        """Make everything durable, or nothing. Raises NoRoom if nothing was written, and StoreError if that is unknown.
+        """Write a commit atomically and durably.
 
-        After a disk error, or after another process has opened the database, every commit fails.
+        Raises NoRoom if nothing was written, and StoreError if the outcome is unknown. After a disk error, or after
+        another process has opened the database, every commit fails.
         """
         write = wire.Write(
             term=None if commit.term is None else _encode_json(commit.term),
@@ -156,13 +157,13 @@ class SQLiteStore:
         await self._commits.ask(write)
 
     async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
-        """Only shared databases show who leads."""
+        """Not supported: only shared databases have a leader heartbeat."""
         raise NotImplementedError
 
-    # -- The processes -------------------------------------------------------------------------------------------------
+    # -- Store processes -----------------------------------------------------------------------------------------------
 
     def watch_writer(self, on_lost: Callable[[str], None]) -> None:
-        """Call `on_lost` with the reason if a process of this store ends by itself, or hangs."""
+        """Call `on_lost` with the reason if a store process exits unexpectedly or hangs."""
         self._on_lost = on_lost
 
     async def watch_for_hangs(self) -> None:
@@ -174,7 +175,7 @@ class SQLiteStore:
     def _on_hung(self) -> None:
         self._has_hung = True
         self._kill()
-        # A process that waits for a disk may not even die, so the end of its socket is not awaited.
+        # A process blocked on disk I/O may not even die, so do not wait for its socket to close.
         self._report_lost(f"a process of the database {self.path} does not answer, and was killed: check its disk")
 
     def _kill(self) -> None:
@@ -184,23 +185,23 @@ class SQLiteStore:
     # -- Short reads, on the event loop --------------------------------------------------------------------------------
 
     async def load(self) -> Loaded:
-        """What a scheduler needs at start, except tasks. Raises StoreError."""
+        """Load the state that a scheduler needs at startup, except tasks. Raises StoreError."""
         with self._reading():
             return queries.load(self._reader)
 
     async def existing(self, ids: list[bytes]) -> set[bytes]:
-        """Which of these ids exist. 20,000 new ones take 1 to 3 ms. Raises StoreError."""
+        """Return the subset of `ids` that exist. 20,000 new IDs take 1 to 3 ms. Raises StoreError."""
         with self._reading():
             return queries.existing(self._reader, ids)
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
-        """Ids of the Slurm jobs with this number, newest first, at most `limit`. Raises StoreError."""
+        """Return up to `limit` IDs of Slurm jobs with this number, newest first. Raises StoreError."""
         with self._reading():
             return queries.jobs(self._reader, number, limit)
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
-        """Turn the errors of a read into StoreError, and note any damage for `problems`."""
+        """Translate read errors into StoreError, and record any corruption for `problems`."""
         try:
             yield
         except apsw.Error as error:
@@ -215,21 +216,28 @@ class SQLiteStore:
     # -- Long reads for the node itself, in another process ------------------------------------------------------------
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
-        """Unfinished tasks by id, above `after`, at most 10,000; and where to continue, None at the end. Raises
-        StoreError, Overloaded."""
+        """Return up to 10,000 unfinished tasks with IDs above `after`, and the next cursor or None.
+
+        Raises StoreError, Overloaded.
+        """
         answer = await self._reads.ask(wire.Unfinished(after))
         assert isinstance(answer, wire.Waiting), answer
         return answer.backlog, answer.next or None
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Tasks by id, above `after`, whose last change is not covered by `version_vector`; and where to continue, None
-        at the end. Returns at most 500 tasks or about 1 MiB, often none, because each call looks at no more than
-        20,000. About 0.5 s for a million. Raises StoreError, Overloaded."""
+        """Return tasks above `after` whose last change `version_vector` does not cover, and the next cursor or None.
+
+        Returns at most 500 tasks or about 1 MiB, and often none, because each call examines at most 20,000. Takes about
+        0.5 s per million tasks. Raises StoreError, Overloaded.
+        """
         return await self._slice_of_rows(wire.Lacking(list(version_vector), after))
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
-        """The rows of those ids that exist, in the order of `ids`, for any number of ids. Up to 200 small ones are read
-        here, in less than a millisecond if they are recent. Raises StoreError, Overloaded."""
+        """Return the rows for those of `ids` that exist, in the same order. Accepts any number of IDs.
+
+        Up to 200 small rows are read on the event loop, in under a millisecond if they are recent. Raises StoreError,
+        Overloaded.
+        """
         distinct = tuple(dict.fromkeys(ids))
         if len(distinct) <= ROWS_ON_LOOP:
             with self._reading():
@@ -238,13 +246,13 @@ class SQLiteStore:
         rows: dict[bytes, TaskRow] = {}
         left = await self._fetch(sorted(distinct), rows)
         if left:
-            async with self._large_read:  # So the memory of large reads does not add up.
+            async with self._large_read:  # One at a time, to bound memory use.
                 while left:
                     left = await self._fetch(left, rows)
         return [rows[task_id] for task_id in distinct if task_id in rows]
 
     async def _fetch(self, ids: list[bytes], rows: dict[bytes, TaskRow]) -> list[bytes]:
-        """Add the rows of these ascending ids to `rows`, until a slice is full. Returns the ids that are left."""
+        """Add the rows for the sorted `ids` to `rows` until a slice is full, and return the remaining IDs."""
         for start in range(0, len(ids), queries.FETCH_IDS):
             found, after = await self._slice_of_rows(wire.Fetch(ids[start : start + queries.FETCH_IDS]))
             rows |= {row.id: row for row in found}
@@ -253,14 +261,16 @@ class SQLiteStore:
         return []
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
-        """All ids above `after`, ascending, about 20,000; and where to continue, None at the end. Raises StoreError,
-        Overloaded."""
+        """Return about 20,000 IDs above `after` in ascending order, and the next cursor or None.
+
+        Raises StoreError, Overloaded.
+        """
         answer = await self._reads.ask(wire.AllIds(after))
         assert isinstance(answer, wire.Ids), answer
         return answer.ids, answer.next or None
 
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, int]:
-        """The states of those tasks that exist, for any number of ids. Raises StoreError, Overloaded."""
+        """Return the states of those of `ids` that exist. Raises StoreError, Overloaded."""
         states: dict[bytes, int] = {}
         for start in range(0, len(ids), queries.FETCH_IDS):
             answer = await self._reads.ask(wire.ReadStates(list(ids[start : start + queries.FETCH_IDS])))
@@ -269,8 +279,10 @@ class SQLiteStore:
         return states
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        """How many entries of an array have a row, by state; and the greatest number, None without entries. About 0.4 s
-        for a million. Raises StoreError, Overloaded."""
+        """Count an array's materialized tasks by state. Also return the highest index, or None if there are none.
+
+        Takes about 0.4 s per million tasks. Raises StoreError, Overloaded.
+        """
         newest, _ = await self._slice_of_rows(wire.Scan(Query(array=array), 1))
         total = Counter[int]()
         before = b""
@@ -284,11 +296,10 @@ class SQLiteStore:
     async def ended_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        """Ids above `after` of old tasks, ascending, at most 5,000; and where to continue,
-        None at the end: see core.effects.ReadOld. Raises StoreError, Overloaded.
+        """Return up to 5,000 purgeable task IDs above `after` in ascending order, and the next cursor or None.
 
-        Only ids made before this time are read, so this is cheap if nothing is old. If very many old tasks are
-        unfinished or ended lately, one call reads 200,000 of them.
+        See core.effects.ReadOld. Only IDs created before `time_utc` are read, so this is cheap if nothing is old. If
+        many old tasks are unfinished or finished recently, one call reads up to 200,000. Raises StoreError, Overloaded.
         """
         ids: list[bytes] = []
         for _ in range(ENDED_SLICES_MAX):
@@ -301,8 +312,10 @@ class SQLiteStore:
         return ids, after or None
 
     async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
-        """Up to 5,000 notable tasks below `before`, newest first; and where to continue, None at the end. Raises
-        StoreError, Overloaded."""
+        """Return up to 5,000 retained tasks below `before`, newest first, and the next cursor or None.
+
+        Raises StoreError, Overloaded.
+        """
         answer = await self._reads.ask(wire.ScanNotable(notability, before))
         assert isinstance(answer, wire.NotableRows), answer
         return answer.rows, answer.next or None
@@ -315,8 +328,10 @@ class SQLiteStore:
     # -- Long reads for users, in another process ----------------------------------------------------------------------
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
-        """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. Raises
-        StoreError, Overloaded."""
+        """Return up to `limit` IDs whose hex form (without hyphens) ends with `suffix`, newest first.
+
+        Raises StoreError, Overloaded.
+        """
         ids: list[bytes] = []
         before = b""
         while len(ids) < limit:
@@ -329,36 +344,42 @@ class SQLiteStore:
         return ids
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Sum the resource usage of up to 1,000 tasks with ids above `after`. Raises StoreError, Overloaded."""
+        """Sum the resource usage of up to 1,000 tasks with IDs above `after`. Raises StoreError, Overloaded."""
         answer = await self._searches.ask(wire.AddUpUsage(query, after))
         assert isinstance(answer, wire.Sums), answer
         return answer.usage
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Some tasks, newest first, after a short search; and `before` of the next search, None at the end. Raises
-        StoreError, Overloaded."""
+        """Run one bounded search step. Return the matches, newest first, and the next `before` or None.
+
+        Raises StoreError, Overloaded.
+        """
         answer = await self._searches.ask(wire.Scan(query, query.limit))
         assert isinstance(answer, wire.Rows), answer
         return answer.rows, answer.next or None
 
     async def list(self, query: Query) -> list[TaskRow]:
-        """One page of tasks, newest first, however long the search takes. Raises StoreError, Overloaded."""
+        """Return one full page of tasks, newest first, however long that takes. Raises StoreError, Overloaded."""
         return await page_of(self, query)
 
     async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        """The task, or array, that this owner submitted last. Raises StoreError, Overloaded."""
+        """Return the ID of the task or array that this owner submitted last. Raises StoreError, Overloaded."""
         return await newest_of(self, owner, now_utc, only_arrays=only_arrays)
 
     # -- Files ---------------------------------------------------------------------------------------------------------
 
     def is_removed(self) -> bool:
-        """Whether a file of the open database was deleted, moved or replaced. Commits then still succeed, but the next
-        start would not find them. Blocks while the disk hangs. Raises OSError."""
+        """Whether a file of the open database was deleted, moved or replaced.
+
+        Commits would still succeed, but be lost at the next start. Blocks if the disk hangs. Raises OSError.
+        """
         return _file_ids(self.path) != self._file_ids
 
     async def copy_into(self, target: Path) -> None:
-        """Copy the open database into an empty file, even if it was removed. Searches wait meanwhile. Raises
-        StoreError, Overloaded."""
+        """Copy the open database into an empty file, even if it was deleted.
+
+        Blocks user searches while it runs. Raises StoreError, Overloaded.
+        """
         await self._searches.ask(wire.CopyInto(os.fsencode(target)))
 
     def size_bytes(self) -> int:
@@ -370,7 +391,7 @@ class SQLiteStore:
         return total
 
     def free_bytes(self) -> int:
-        """Free bytes on the database's disk that we can use. Raises StoreError."""
+        """Return the bytes available to us on the database's disk. Raises StoreError."""
         try:
             found = os.statvfs(self.path.parent)
         except OSError as error:
@@ -378,7 +399,7 @@ class SQLiteStore:
         return found.f_bavail * found.f_frsize
 
     def close(self) -> None:
-        """Close the files after finishing all requests. Blocks for some milliseconds."""
+        """Close the files after finishing all requests. Blocks for a few milliseconds."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -394,7 +415,7 @@ class SQLiteStore:
                 self._process.wait(KILLED_S)
 
     def _on_socket_closed(self) -> str:
-        """Report that a process of the store is lost, and return the reason for the requests that now fail."""
+        """Report that a store process is gone, and return the error message for the requests that now fail."""
         try:
             ended = f"ended with status {self._process.wait(EXIT_S)}"
         except subprocess.TimeoutExpired:
@@ -409,7 +430,7 @@ class SQLiteStore:
 
 
 def _file_ids(path: Path) -> list[tuple[int, int]]:
-    """The device and the inode of the database and of its write-ahead log, as far as they exist. Raises OSError."""
+    """Return the (device, inode) of the database and its write-ahead log, if they exist. Raises OSError."""
     found = []
     for suffix in ("", "-wal"):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -419,7 +440,7 @@ def _file_ids(path: Path) -> list[tuple[int, int]]:
 
 
 def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
-    """A pair of sockets: our non-blocking end, and the end for the store's process."""
+    """Create a socket pair: our non-blocking end, and the store process's end."""
     ours, theirs = socket.socketpair()
     undo.callback(ours.close)
     undo.callback(theirs.close)
@@ -430,7 +451,7 @@ def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.sock
 
 
 def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subprocess.Popen[bytes]:
-    """Start the store's process with its sockets for commits, the node's own reads, and searches, in that order."""
+    """Start the store process with its sockets for commits, internal reads and searches, in that order."""
     files = [each.fileno() for each in sockets]
     try:
         return subprocess.Popen(
@@ -438,7 +459,7 @@ def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subpro
             stdin=subprocess.DEVNULL,
             pass_fds=files,
             env=subprograms.environment(os.environ),
-            process_group=0,  # The daemon handles a Ctrl-C at the terminal.
+            process_group=0,  # The daemon handles Ctrl-C.
         )
     except OSError as error:
         raise StoreError(f"the process that writes {path} cannot be started: {error}") from error

@@ -1,4 +1,4 @@
-"""The messages between a store and its processes: msgpack with the length in front, answered in order."""
+"""Messages between a store and its processes: length-prefixed msgpack, with responses in request order."""
 
 from __future__ import annotations
 
@@ -16,19 +16,22 @@ from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
 
-# The length prefix of a message. It has eight bytes, because the size of a commit has no limit of its own.
+# The length prefix is eight bytes, because a commit has no size limit.
 LENGTH = struct.Struct(">Q")
 
 _encoder = msgspec.msgpack.Encoder()
 
 
 class _Value(Struct, array_like=True, frozen=True, tag=str.lower):
-    """A request or an answer."""
+    """A request or response."""
 
 
 class Write(_Value, frozen=True):
-    """Make all of this durable, or nothing: see core.effects.Commit. Rows are arrays of all columns; `updated` rows are
-    arrays of the columns in changes.CHANGING. `term` and `last_purge` are JSON."""
+    """Write all of this atomically and durably; see core.effects.Commit.
+
+    Rows are arrays of all columns, except that `updated` rows have only changes.MUTABLE_COLUMNS. `term` and
+    `last_purge` are JSON.
+    """
 
     term: bytes | None
     inserted: list[Any]
@@ -51,7 +54,7 @@ class Scan(_Value, frozen=True):
 
 
 class ScanIds(_Value, frozen=True):
-    """Read one slice of the ids with this ending."""
+    """Read one slice of the IDs with this suffix."""
 
     suffix: str
     before: bytes
@@ -59,27 +62,27 @@ class ScanIds(_Value, frozen=True):
 
 
 class Count(_Value, frozen=True):
-    """Count one slice of the entries of an array."""
+    """Count one slice of an array's tasks."""
 
     before: bytes
     array: bytes = b""
 
 
 class Unfinished(_Value, frozen=True):
-    """Read one slice of the unfinished tasks, by id, as a Backlog."""
+    """Read one slice of the unfinished tasks, in ID order, as a Backlog."""
 
     after: bytes
 
 
 class Lacking(_Value, frozen=True):
-    """Read one slice of the tasks that are not covered by `version_vector`, by id."""
+    """Read one slice of the tasks not covered by `version_vector`, in ID order."""
 
     version_vector: list[CommitId]
     after: bytes
 
 
 class Fetch(_Value, frozen=True):
-    """Read the rows of these ids, which are in ascending order, as many as fit into an answer."""
+    """Read as many rows for these sorted IDs as fit in a response."""
 
     ids: list[bytes]
 
@@ -91,13 +94,13 @@ class ReadStates(_Value, frozen=True):
 
 
 class AllIds(_Value, frozen=True):
-    """Read one slice of all ids, ascending."""
+    """Read one slice of all IDs, in ascending order."""
 
     after: bytes
 
 
 class Ended(_Value, frozen=True):
-    """Read one slice of the ids of old tasks, ascending, at most `limit`: see core.effects.ReadOld."""
+    """Read one slice of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadOld."""
 
     before_utc: float
     old_commits: list[CommitId]
@@ -106,59 +109,59 @@ class Ended(_Value, frozen=True):
 
 
 class ScanNotable(_Value, frozen=True):
-    """Read one slice of the tasks with this mark, newest first."""
+    """Read one slice of the tasks with this retention mark, newest first."""
 
     notability: int
     before: bytes
 
 
 class AddUpUsage(_Value, frozen=True):
-    """Add up the usage of one slice of all tasks, by id."""
+    """Sum the usage of one slice of all tasks, in ID order."""
 
     query: UsageQuery
     after: bytes
 
 
 class CopyInto(_Value, frozen=True):
-    """Copy the open database into an empty file. The answer is Written, but the copy is not durable."""
+    """Copy the open database into an empty file. The response is Written, but the copy is not durable."""
 
     path: bytes
 
 
 class Written(_Value, frozen=True):
-    """Everything is durable."""
+    """The write succeeded."""
 
 
 class Rows(_Value, frozen=True):
-    """A slice of tasks, and where the next slice starts: `before` or `after` it, empty at the end."""
+    """A slice of tasks, and the next cursor (empty at the end)."""
 
     rows: list[TaskRow]
     next: bytes
 
 
 class Waiting(_Value, frozen=True):
-    """A slice of the unfinished tasks, and where the next one starts."""
+    """A slice of the unfinished tasks, and the next cursor."""
 
     backlog: Backlog
     next: bytes
 
 
 class NotableRows(_Value, frozen=True):
-    """A slice of the notable tasks, and where the next one starts."""
+    """A slice of the retained tasks, and the next cursor."""
 
     rows: list[NotableRow]
     next: bytes
 
 
 class Ids(_Value, frozen=True):
-    """A slice of ids, and where the next one starts."""
+    """A slice of IDs, and the next cursor."""
 
     ids: list[bytes]
     next: bytes
 
 
 class Counts(_Value, frozen=True):
-    """A slice of counts by state, and where the next one starts."""
+    """A slice of counts by state, and the next cursor."""
 
     counts: dict[int, int]
     next: bytes
@@ -180,16 +183,16 @@ class Failed(_Value, frozen=True):
     """The request failed."""
 
     reason: str
-    lacks_room: bool = False  # Nothing was written, because the disk is full.
+    lacks_room: bool = False  # If true, nothing was written.
     is_damaged: bool = False
 
 
 class Ping(_Value, frozen=True):
-    """Asks any of the processes whether it answers."""
+    """A liveness check, accepted by any store process."""
 
 
 class Alive(_Value, frozen=True):
-    """The answer to Ping."""
+    """The response to Ping."""
 
     pid: int
 
@@ -218,7 +221,7 @@ decode_answer: Callable[[memoryview], Answer] = msgspec.msgpack.Decoder(Answer).
 
 
 def frame(value: Struct) -> bytearray:
-    """The bytes to send."""
+    """Encode a message with its length prefix."""
     buffer = bytearray(LENGTH.size)
     _encoder.encode_into(value, buffer, LENGTH.size)
     LENGTH.pack_into(buffer, 0, len(buffer) - LENGTH.size)
@@ -226,13 +229,13 @@ def frame(value: Struct) -> bytearray:
 
 
 def receive(stream: BinaryIO) -> bytes | None:
-    """The next request from a blocking stream. None at its end, even in the middle of a request."""
+    """Read the next request from a blocking stream. Return None at EOF, even in the middle of a request."""
     try:
         header = stream.read(LENGTH.size)
         if len(header) < LENGTH.size:
             return None
         (length,) = LENGTH.unpack(header)
         body = stream.read(length)
-    except ConnectionResetError:  # The daemon was killed before it read an answer.
+    except ConnectionResetError:  # The daemon was killed before it read a response.
         return None
     return body if len(body) == length else None
