@@ -1,12 +1,12 @@
-"""Finds schedulers by mDNS. Schedulers announce `_taskd._tcp.local.`, and every node listens.
+"""Scheduler discovery over mDNS. Schedulers announce `_taskd._tcp.local.` and every node listens.
 
-Announcements are not trusted. They are only hints which addresses to try, and their number and size are limited. If the
-LAN is flooded with announcements, listening pauses for a while. Announcements contain no secret. No mDNS error is
-fatal: the error is logged once, and discovery is retried slowly. mDNS reports a killed scheduler only after an hour, so
-the mesh reconnects by itself. A restart with the same name and another port changes the record.
+Announcements are untrusted and contain no secrets. They are only hints about which addresses to try, and their number
+and size are limited. If the LAN is flooded with announcements, listening pauses for a while. mDNS errors are never
+fatal: each is logged once and discovery retries with backoff. mDNS takes an hour to report a killed scheduler, so the
+mesh reconnects on its own. A restart with the same name on a different port updates the record.
 
-Schedulers announce themselves only at their start, and the mDNS library asks at 0, 1, 5 and 14 s and never again. The
-network may come up later, so every node asks again from time to time.
+Schedulers announce themselves only at startup, and the mDNS library queries only at 0, 1, 5 and 14 s. Because the
+network may come up later, every node repeats its queries periodically.
 """
 
 from __future__ import annotations
@@ -40,24 +40,24 @@ SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
 RETRY_S_MAX = 60.0
 ASK_S_MIN = 30.0
-ASK_S_MAX = 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
-ASK_ALONE_S = 15.0  # The pause while no leader is connected. A round takes 14 s.
+ASK_S_MAX = 60.0  # The interval between query rounds is jittered so that nodes do not synchronize.
+ASK_ALONE_S = 15.0  # Used while no leader is connected. A round takes 14 s.
 RESOLVE_TIMEOUT_MS = 3000
-RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
-NAMES_MAX = 256  # Announcements that are remembered.
+RESOLVING_MAX = 64  # Concurrent name lookups. Any machine on the LAN can announce any number of names.
+NAMES_MAX = 256  # Tracked announcements.
 ADDRESSES_PER_NAME_MAX = 8
-IGNORED_LOGGED_MAX = 16  # Ignored addresses that are logged in the life of the process.
+IGNORED_LOGGED_MAX = 16  # Ignored addresses logged per process lifetime.
 GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
-HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
-_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store id.
-_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Anybody can announce a name, and users see it.
-# Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
+HEARD_KEPT_MAX = 20_000  # Names of any service in the mDNS library's cache.
+_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store ID.
+_CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Untrusted input that is shown to users.
+# Container and VM bridges and tunnels, which do not lead to other machines on the LAN.
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)")
 
 
 class HintTaker(Protocol):
-    """The mesh as discovery sees it: the receiver of hints about where schedulers may be."""
+    """The part of the mesh that discovery uses: it receives hints about scheduler addresses."""
 
     port: int
     hosts: tuple[str, ...]
@@ -74,19 +74,21 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class _OwnAddress(NamedTuple):
-    """An address of this machine, with its interface."""
+    """A local IP address and its interface."""
 
     text: str
     prefix_bits: int
     interface: str
-    # A socket joins a multicast group on the interface with this index. An interface that is made again has a new
-    # index, even if its name and address are the same.
+    # Sockets join multicast groups by interface index. A recreated interface gets a new index even if its name and
+    # address are unchanged.
     interface_index: int | None
 
 
 def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
-    """The addresses to use: those of the interfaces in `wanted`, or of all interfaces that lead to other machines. If
-    there are none, those of the loopback interface."""
+    """Return the addresses of `interfaces` or, by default, of all interfaces that lead to other machines.
+
+    Falls back to the loopback addresses if there are none.
+    """
     found: list[str] = []
     loopback: list[str] = []
     for text, _, interface, _ in _own_addresses(adapters):
@@ -97,14 +99,14 @@ def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) 
         elif address.is_loopback:
             loopback.append(text)
         elif address.version == 6 and address.is_link_local:
-            continue  # Such an address works only together with the name of an interface.
+            continue  # A link-local address is unusable without an interface name.
         elif not _VIRTUAL.match(interface):
             found.append(text)
     return sorted(set(found or loopback))
 
 
 def networks(addresses: Sequence[str], adapters: Adapters | None = None) -> list[Network]:
-    """The networks of these local addresses."""
+    """Return the networks that these local addresses belong to."""
     return [
         ipaddress.ip_network(f"{own.text}/{own.prefix_bits}", strict=False)
         for own in _own_addresses(adapters)
@@ -113,7 +115,7 @@ def networks(addresses: Sequence[str], adapters: Adapters | None = None) -> list
 
 
 def _addresses_in_use(wanted: Sequence[str]) -> set[_OwnAddress]:
-    """`lan_addresses` with their interfaces. mDNS must start again when anything in this set changes."""
+    """Return `lan_addresses` with their interfaces. mDNS must restart whenever this set changes."""
     adapters = list(ifaddr.get_adapters())
     addresses = lan_addresses(wanted, adapters)
     return {own for own in _own_addresses(adapters) if own.text in addresses}
@@ -127,8 +129,10 @@ def _own_addresses(adapters: Adapters | None) -> Iterator[_OwnAddress]:
 
 
 def may_dial(address: str, ours: Iterable[Network]) -> bool:
-    """Whether to connect to an announced address: only if it is private or in our networks. Otherwise an attacker could
-    make all nodes of a LAN connect to services on the Internet, or on their own machines."""
+    """Whether an announced address is safe to dial: it must be private or in a local network.
+
+    Otherwise an attacker could make every node on a LAN connect to Internet hosts or to its own loopback services.
+    """
     ip = ipaddress.ip_address(address.partition("%")[0])
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
         return False
@@ -138,7 +142,7 @@ def may_dial(address: str, ours: Iterable[Network]) -> bool:
 
 
 def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
-    """Whether a scheduler of any cluster answers on these addresses in time. Blocks. Raises OSError."""
+    """Return whether a scheduler of any cluster responds within `listen_s`. Blocking. Raises OSError."""
     heard = threading.Event()
 
     def note(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
@@ -177,7 +181,7 @@ class Discovery:
         self._has_logged_other = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
-        """Announce and listen, and start again whenever addresses or interfaces change. Runs until cancelled."""
+        """Announce and listen until canceled, restarting whenever addresses or interfaces change."""
         retry_s = RESCAN_S
         while True:
             try:
@@ -195,7 +199,7 @@ class Discovery:
                 retry_s = min(retry_s * 2, RETRY_S_MAX)
 
     async def _serve(self, in_use: set[_OwnAddress]) -> None:
-        """Announce and listen until mDNS must start again."""
+        """Announce and listen until mDNS needs a restart."""
         addresses = sorted({own.text for own in in_use})
         if not addresses:
             raise OSError("no network interface has an address")
@@ -226,14 +230,14 @@ class Discovery:
                 await zeroconf.async_close()
 
     async def _start_queries(self, zeroconf: Zeroconf) -> None:
-        """Start a round of queries. Known schedulers are reported again, so that they are dialled at once."""
+        """Start a round of queries. Known schedulers are reported again, so they are dialed immediately."""
         before = self._browser
         self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
         if before is not None:
             await before.async_cancel()
 
     async def _until_changed(self, zeroconf: Zeroconf, in_use: set[_OwnAddress]) -> None:
-        """Repeat the queries periodically, and return when our addresses, interfaces or cluster keys have changed.
+        """Query periodically until the local addresses, interfaces or cluster keys change.
 
         Raises OSError if the LAN is flooded with announcements.
         """
@@ -261,7 +265,7 @@ class Discovery:
                     return
 
     def _announcement(self, addresses: list[str]) -> ServiceInfo:
-        """Build the mDNS record that announces this scheduler: at its listening addresses, or else at `addresses`."""
+        """Build this scheduler's mDNS record from its listen addresses, falling back to `addresses`."""
         name = self._node.store_id.hex()
         properties = {
             "id": str(self._node.node_id),
@@ -287,7 +291,7 @@ class Discovery:
                 self._mesh.remove_hint(node_id, _instance_name(name))
             return
         if _NAME.fullmatch(_instance_name(name)) is None:
-            return  # Nodes of our cluster are named by their store ids.
+            return  # taskd nodes use their store ID as the instance name.
         if len(self._resolving) >= RESOLVING_MAX or (
             name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
         ):
@@ -299,19 +303,18 @@ class Discovery:
     async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
         """Fetch an announcement's record, validate it, and report it to the mesh.
 
-        It is reported as a *stranger* if it belongs to another cluster, as a *twin* if another process uses our node
-        id, and otherwise as a hint where to dial.
+        The result is a foreign node (another cluster), a duplicate of our node ID, or an address hint.
         """
         info = AsyncServiceInfo(SERVICE, name)
         try:
             is_known = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
-        except (OSError, ZeroconfError, AssertionError):  # The network is gone. `run` notices that by itself.
+        except (OSError, ZeroconfError, AssertionError):  # The network is down, which `run` detects.
             return
         if not is_known or not info.port:
             return
         fingerprints = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
         has_our_key = bool(set(fingerprints) & set(self._fingerprints()))
-        # Machines with one home directory share the key, and only the names of their clusters differ.
+        # Machines with a shared home directory share the key, so only their cluster names differ.
         cluster = (info.properties.get(b"name") or b"").decode(errors="replace")
         if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
@@ -321,7 +324,7 @@ class Discovery:
         self._report_member(name, info, info.port)
 
     def _report_member(self, name: str, info: AsyncServiceInfo, port: int) -> None:
-        """Report an announced node of our cluster to the mesh, if it has a valid id and an address that we may dial."""
+        """Report an announced member of our cluster to the mesh, if it has a valid ID and a dialable address."""
         try:
             node_id = int(info.properties.get(b"id") or b"")
         except ValueError:
@@ -349,7 +352,7 @@ class Discovery:
     def _log_other_cluster(self, address: str) -> None:
         """Log once that another cluster was found, because the user may have started a second one by mistake.
 
-        A worker that has a leader logs nothing.
+        Workers that are connected to a leader log nothing.
         """
         if self._has_logged_other:
             return
@@ -373,7 +376,7 @@ class Discovery:
 
 
 class _RecordCounter(RecordUpdateListener):
-    """Counts new and changed records of everything that is announced on the LAN."""
+    """Counts new and changed mDNS records of all services on the LAN."""
 
     def __init__(self) -> None:
         self.count = 0

@@ -1,7 +1,7 @@
-"""Accepts connections at a limited rate. Connections that the HandshakeLimiter refuses are closed at once.
+"""Accepts connections at a limited rate, immediately closing those that the HandshakeLimiter rejects.
 
-This file accepts sockets itself, because asyncio's server first makes a transport and a protocol for each socket. In a
-flood the kernel queues waiting connections and then drops them, so they never reach the event loop.
+Sockets are accepted directly, because asyncio's server first creates a transport and a protocol for each one. In a
+flood, the kernel queues and then drops pending connections, so they never reach the event loop.
 """
 
 from __future__ import annotations
@@ -17,23 +17,22 @@ from taskd.transport.connection import monotonic, plain_host
 from taskd.transport.token_bucket import TokenBucket
 
 BACKLOG = 1024
-# Connections accepted in one turn of the event loop. Few, because a client that submits tasks meanwhile has to wait for
-# several turns.
+# Kept small, because a client that submits tasks during a flood has to wait for several event loop iterations.
 ACCEPTS_A_TURN = 8
-ACCEPTS_PER_S = 4000.0  # Refusing one connection takes about 20 µs.
+ACCEPTS_PER_S = 4000.0  # Rejecting one connection takes about 20 µs.
 ACCEPTS_BURST = 400.0
 PAUSE_S = 0.005  # Pause when ACCEPTS_PER_S is exceeded.
-TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
-# SO_LINGER: closing sends a reset, so that the kernel keeps nothing of the connection.
+TROUBLE_PAUSE_S = 0.5  # Pause when this process is out of file descriptors or memory.
+# SO_LINGER: closing sends a reset, so that the kernel keeps no state for the connection.
 _RESET = struct.pack("ii", 1, 0)
 _TROUBLES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Acceptor:
-    """One listening socket.
+    """Accepts connections on one listening socket.
 
-    `admit` gets the host and port of each connection, and returns whether to accept it. `take` gets the accepted
-    sockets. `trouble` gets the error if this process is out of file descriptors or memory.
+    `admit` receives each connection's host and port, and returns whether to accept it. `on_accepted` receives the
+    accepted sockets. `on_error` is called if this process is out of file descriptors or memory.
     """
 
     def __init__(
@@ -62,7 +61,7 @@ class Acceptor:
             self._listener.close()
 
     def _on_readable(self) -> None:
-        """Accept a few waiting connections. Pause if they come too fast, or this process is out of resources."""
+        """Accept a few pending connections. Pause if they arrive too fast or this process is out of resources."""
         for _ in range(ACCEPTS_A_TURN):
             if not self._bucket.take(monotonic()):
                 self._pause(PAUSE_S)
@@ -92,15 +91,17 @@ class Acceptor:
 
 
 def reset(connection: socket.socket) -> None:
-    """Close a connection at once, without a reply."""
+    """Close a connection immediately with a TCP reset."""
     with contextlib.suppress(OSError):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
     connection.close()
 
 
 def listener(host: str, port: int) -> socket.socket:
-    """A listening socket. Without a host it accepts IPv6 and IPv4 on all addresses, as far as the machine has both.
-    Raises OSError."""
+    """Create a listening socket. Raises OSError.
+
+    With an empty host, it listens on all addresses, dual-stack if the machine supports that.
+    """
     if not host and socket.has_dualstack_ipv6():
         return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

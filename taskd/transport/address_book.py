@@ -1,9 +1,9 @@
-"""Remembers where schedulers may be: from mDNS, from other schedulers, and from earlier connections. Pure.
+"""Tracks possible scheduler addresses from mDNS, other schedulers and earlier connections. Does no I/O.
 
-Any machine on the LAN can announce anything under any name. So announcements never replace an address where a node was
-really reached, each name has its own addresses, and only the latest unknown nodes are kept.
+Any machine on the LAN can announce anything under any name. Announcements therefore never replace an address where a
+node was actually reached, each name has its own addresses, and only the most recent unverified nodes are kept.
 
-A node is *met* if we have reached it at least once, and *unmet* if it has only been announced.
+A node is *verified* once we have reached it, and *unverified* if it has only been announced.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from msgspec import Struct
 
 UNMET_MAX = 64  # Nodes that were announced but never connected.
 MET_MAX = 1000
-NAMES_MAX = 4  # Announcements that are kept for one node id.
-ADDRESSES_MAX = 16  # Addresses that are kept from one announcement.
-MET_KEPT_S = 86_400.0  # How long after a node's last connection its address is still dialled when we restart.
-MET_S = 600.0  # How long a node is dialled after its last connection, even without an announcement.
+NAMES_MAX = 4  # Announcements kept per node ID.
+ADDRESSES_MAX = 16  # Addresses kept per announcement.
+MET_KEPT_S = 86_400.0  # How long after its last connection a node's address is still dialed on restart.
+MET_S = 600.0  # How long after its last connection a node is dialed, even without an announcement.
 
 
 class _AnnouncedAddresses(Struct):
@@ -28,27 +28,27 @@ class _AnnouncedAddresses(Struct):
 
 
 class _Hint(Struct):
-    """What is known about one node id."""
+    """Address information for one node ID."""
 
-    announcements: dict[str, _AnnouncedAddresses] = {}  # by the name of each announcement, oldest first
+    announcements: dict[str, _AnnouncedAddresses] = {}  # by announcement name, oldest first
     met_at: float | None = None
     met_name: str = ""  # the name under which this node announces itself
     met_where: str = ""
 
     def since_met_s(self, now: float) -> float:
-        """How long ago the node was last connected; infinite if it never was."""
+        """Return the time since the node was last connected, or inf if it never was."""
         return inf if self.met_at is None else now - self.met_at
 
 
 class AddressBook:
-    """The possible addresses of each node id."""
+    """The possible addresses of each node."""
 
     def __init__(self) -> None:
         self._met: OrderedDict[int, _Hint] = OrderedDict()
         self._unmet: OrderedDict[int, _Hint] = OrderedDict()
 
     def add(self, node_id: int, name: str, addresses: Sequence[str], until: float = inf) -> int | None:
-        """Add an announcement of a node. Only the latest unknown nodes are kept; returns the id of a dropped node."""
+        """Add an announcement. Return the ID of the oldest unverified node if it had to be evicted."""
         dropped: int | None = None
         hint = self._met.get(node_id)
         if hint is None:
@@ -82,18 +82,17 @@ class AddressBook:
             self._met.popitem(last=False)
 
     def on_version_refused(self, node_id: int, address: str, now: float) -> None:
-        """The node was reached at this address, but has another version. It is dialled like a node that was met."""
+        """Record that the node was reached at this address but runs a different version. It counts as verified."""
         hint = self._met.get(node_id)
         self.on_reached(node_id, hint.met_name if hint is not None else "", address, now)
 
     def on_disconnected(self, node_id: int, now: float) -> None:
-        """Record the time at which a connected node has disconnected."""
         hint = self._met.get(node_id)
         if hint is not None:
             hint.met_at = now
 
     def where_met(self, now: float) -> dict[int, str]:
-        """The address of each node that was connected within a day."""
+        """Return the address of each node that was connected within the last day."""
         return {node_id: hint.met_where for node_id, hint in self._met.items() if hint.since_met_s(now) < MET_KEPT_S}
 
     def is_met(self, node_id: int) -> bool:
@@ -101,8 +100,10 @@ class AddressBook:
         return node_id in self._met
 
     def addresses(self, node_id: int, now: float) -> tuple[str, ...]:
-        """The addresses to dial for a node: first where it was reached, then those of its own announcement, then those
-        of other announcements. An empty result means that dialling should stop."""
+        """Return the addresses to dial for a node, or () if dialing should stop.
+
+        The verified address comes first, then those in the node's own announcement, then those in other announcements.
+        """
         hint = self._met.get(node_id) or self._unmet.get(node_id)
         if hint is None:
             return ()

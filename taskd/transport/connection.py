@@ -1,5 +1,6 @@
-"""One TCP connection to a peer: banner, TLS, hello, then messages in both directions, with one write per turn of the
-event loop.
+"""A TCP connection to a peer: banner, TLS, hello, then messages in both directions.
+
+Writes are batched into one per event loop iteration.
 """
 
 from __future__ import annotations
@@ -19,29 +20,30 @@ from taskd.transport.handshake_limits import source_of
 from taskd.transport.keyring import KeyRefused, KeyRing, server_name
 from taskd.util.formats.problem import Problem
 
-# Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. The banner exposes clients of
-# other protocols. It is also needed on uvloop, which loses handshake bytes that arrive before `start_tls` is called.
+# Sent in plaintext before TLS starts, along with the public fingerprints of the accepted keys. The banner helps detect
+# clients of other protocols. It is also needed on uvloop, which loses handshake bytes that arrive before `start_tls` is
+# called.
 BANNER = b"taskd1 "
 BANNER_BYTES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
 CLOSE_S = 1.0
 GOODBYE_CHARS_MAX = 1000
-STEP_S = 0.01  # After this much work on a peer's messages, the rest waits for the next turn of the event loop.
+STEP_S = 0.01  # After this long on one peer's messages, the rest waits for the next event loop iteration.
 BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
-BUFFERED_BYTES_HIGH = 1 << 20  # While more data than this is unsent, the bodies of relayed calls wait.
-_UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
-# The reasons of OpenSSL that point to the cluster key, and their words.
+BUFFERED_BYTES_HIGH = 1 << 20  # Relayed call bodies wait while more than this is unsent.
+_UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason when a client requests a key that is not in the keyring.
+# OpenSSL error reasons that indicate a cluster key mismatch, and their messages.
 _KEY_REASONS = {
     "CERTIFICATE_VERIFY_FAILED": "has another cluster key",
     "TLSV1_ALERT_UNKNOWN_CA": "does not accept our cluster key",
     _UNKNOWN_KEY_NAME: "asks for a cluster key that is not ours",
 }
-# Not a sign of another key: the banner or the server name would have shown that.
+# This does not indicate a different key: the banner or the server name would have shown that.
 _BROKE_OFF = "aborted the handshake"
 
 
 class MeshContext(Protocol):
-    """The mesh as its parts see it: the settings that all connections share, and their callbacks."""
+    """The mesh interface used by its components: shared connection settings and callbacks."""
 
     node: NodeInfo
     cluster: str
@@ -64,12 +66,12 @@ class MeshContext(Protocol):
 
 
 def monotonic() -> float:
-    """Monotonic seconds that include suspend, so that a laptop that wakes up knows that its peers have dropped it."""
+    """Return monotonic seconds including suspend, so that a laptop knows on wake that its peers have dropped it."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Connection(asyncio.Protocol):
-    """One connection, opened by us or by the peer."""
+    """An inbound or outbound peer connection."""
 
     def __init__(self, mesh: MeshContext, is_dialled: bool) -> None:
         self.is_dialled = is_dialled
@@ -77,10 +79,10 @@ class Connection(asyncio.Protocol):
         self.host = ""  # IP address of the peer
         self.session: PeerSession | None = None
         self.fingerprint = ""  # identifies the cluster key that both sides use
-        self.key_role: Role = "worker"  # the role whose key the peer has proved to have
-        self.files_port = 0  # the peer's file port, if it is a scheduler and has reported one
-        self.newest_fingerprint = ""  # identifies the peer's newest key, if the peer has reported that
-        self.problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
+        self.key_role: Role = "worker"  # the role whose key the peer proved it has
+        self.files_port = 0  # if the peer is a scheduler and reported one
+        self.newest_fingerprint = ""  # of the peer's newest key, if reported
+        self.problems: tuple[Problem, ...] = ()  # as reported by the peer
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -91,7 +93,7 @@ class Connection(asyncio.Protocol):
         self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
         self._is_encrypted = False
         self._has_other_key = False
-        self.blames_key = False  # whether a cluster key is the reason why it was closed
+        self.blames_key = False  # whether it was closed because of a cluster key error
         self._frames: list[bytes] = []
         self._flush_is_due = False
         self._timer: asyncio.TimerHandle | None = None
@@ -107,15 +109,14 @@ class Connection(asyncio.Protocol):
 
     @property
     def mismatch(self) -> Mismatch | None:
-        """Why the peer was refused, if it seems to be a taskd node."""
+        """Why the peer was rejected, if it appears to be a taskd node."""
         if self.session is not None:
             return self.session.mismatch
         return "other_key" if self._has_other_key else None
 
     @property
     def source(self) -> str:
-        """The key under which refusals are counted: the peer's address, and its node id once it has shown a
-        certificate."""
+        """The key for counting rejections: the peer's address, plus its node ID once it has presented a certificate."""
         source = source_of(self.host)
         return f"{source} node {self.session.certified_id}" if self.session is not None else source
 
@@ -186,15 +187,17 @@ class Connection(asyncio.Protocol):
             self._receive(early)
 
     async def _exchange_banner(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
-        """Send or read which keys are accepted. Returns the TLS context and the server name that a client asks for.
-        Raises Refused."""
+        """Send or read the accepted key fingerprints. Return the TLS context and, for a client, the SNI name.
+
+        Raises Refused.
+        """
         ring = self._mesh.ring
         if self.is_dialled:
             offered = await self._banner
             try:
                 credentials = ring.credentials_to_dial(offered)
             except Refused:
-                # The handshake will fail, but it shows the scheduler that a node with another key wants to join.
+                # The handshake will fail, but it tells the scheduler that a node with another key wants to join.
                 self._has_other_key = True
                 credentials = ring.current
             return credentials.client, server_name(credentials)
@@ -205,7 +208,7 @@ class Connection(asyncio.Protocol):
     # -- Receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Pass bytes to the session. Until that exists, buffer them, and before TLS read them as the banner."""
+        """Pass bytes to the session. Before it exists, buffer them; before TLS, parse them as the banner."""
         if self.session is not None:
             self._receive(data)
             return
@@ -216,8 +219,11 @@ class Connection(asyncio.Protocol):
             self.close("sent too much before its hello", is_refusal=True)
 
     def _receive_plain(self) -> None:
-        """Before TLS, accept only the banner. A man in the middle could have added more bytes, which must never be read
-        as if the peer had sent them."""
+        """Before TLS, accept only the banner.
+
+        Any extra bytes could have been injected by a man in the middle, and must never be treated as coming from the
+        peer.
+        """
         if not self.is_dialled or self._banner.done():
             self.close("does not wait for its turn, as a real node would", is_refusal=True)
         elif not (self._early_data.startswith(BANNER) or BANNER.startswith(self._early_data)):
@@ -230,9 +236,9 @@ class Connection(asyncio.Protocol):
             self.close("does not wait for its turn, as a real node would", is_refusal=True)
 
     def _receive(self, data: bytes) -> None:
-        """Feed decrypted bytes to the session, and pass its news to the mesh: a completed hello, and messages.
+        """Feed decrypted bytes to the session, and notify the mesh of a completed hello and of any messages.
 
-        The connection is closed if the peer is refused, breaks the protocol, or says goodbye.
+        The connection is closed if the peer is rejected, violates the protocol, or sends Goodbye.
         """
         session = self.session
         assert session is not None
@@ -253,7 +259,7 @@ class Connection(asyncio.Protocol):
             self._mesh.connection_open(self)
         if messages and not self._is_closed:
             self._mesh.connection_received(self, messages)
-            if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this turn.
+            if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this iteration.
                 self._pause_reading(0.0)
         if session.goodbye is not None:
             self.close(session.goodbye)
@@ -261,9 +267,9 @@ class Connection(asyncio.Protocol):
     def _refuse(self, reason: str, *, is_itself: bool) -> None:
         """Close the connection to a peer that the session has rejected."""
         self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
-        # Dialling ourselves is not a refusal: a taskd.toml that all machines share also names this machine.
+        # Dialing ourselves is not a rejection: a taskd.toml shared by all machines also lists this one.
         is_refusal = not is_itself
-        if is_refusal:  # The peer has shown a key of this cluster, so it may learn the reason.
+        if is_refusal:  # The peer has a key for this cluster, so it may be told the reason.
             self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
         self._flush()
         self.close(reason, is_refusal)
@@ -280,7 +286,7 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _send_session_frames(self) -> None:
-        """Queue the session's own frames, such as hello, ping and pong, and set the timer for its next deadline."""
+        """Queue the session's control frames (hello, ping, pong), and set the timer for its next deadline."""
         assert self.session is not None
         for frame in self.session.to_send():
             self._queue(frame)
@@ -315,8 +321,10 @@ class Connection(asyncio.Protocol):
     # -- Sending -------------------------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Send a message, together with everything else of this turn. A message that is too large for a frame ends the
-        connection, because the peer must not get later messages without it."""
+        """Queue a message, to be sent with all others from this event loop iteration.
+
+        A message too large for a frame closes the connection, because the peer must not get later messages without it.
+        """
         if self._is_closed:
             return
         try:
@@ -352,11 +360,11 @@ class Connection(asyncio.Protocol):
             self.close("reads slower than we send")
 
     def pause_writing(self) -> None:
-        """Called by the event loop when too much data is unsent."""
+        """Called by the event loop when the write buffer exceeds the high-water mark."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
-        """Called by the event loop when little data is unsent."""
+        """Called by the event loop when the write buffer drains."""
         self._is_paused = False
         for waiter in self._drain_waiters:
             if not waiter.done():
@@ -364,7 +372,7 @@ class Connection(asyncio.Protocol):
         self._drain_waiters.clear()
 
     async def drained(self) -> None:
-        """Wait until little data is unsent, or the connection is gone."""
+        """Wait until the write buffer drains or the connection closes."""
         if self._is_paused and not self._is_closed:
             waiter = self._loop.create_future()
             self._drain_waiters.append(waiter)
@@ -375,8 +383,8 @@ class Connection(asyncio.Protocol):
     def goodbye(self, reason: str, taken_by: str = "", *, is_copy: bool = False) -> None:
         """Send Goodbye and close the connection.
 
-        `taken_by` names a node that already uses the peer's id, and `is_copy` means that one is a copy of the other's
-        disk.
+        `taken_by` is the name of a node that already uses the peer's ID. `is_copy` means that one of the two runs from
+        a copy of the other's disk.
         """
         if self.session is not None and self.session.state is State.OPEN and not self._is_closed:
             self._queue(encode(Goodbye(reason, taken_by, is_copy)))
@@ -384,10 +392,10 @@ class Connection(asyncio.Protocol):
         self.close(reason)
 
     def close(self, reason: str, is_refusal: bool = False, *, blames_key: bool = False) -> None:
-        """Close at once. The mesh is notified once, with the first reason."""
+        """Close immediately. The mesh is notified only once, with the first reason."""
         if self._is_closed:
             return
-        # Report the key mismatch, however the scheduler ended the handshake.
+        # Report the key mismatch regardless of how the scheduler ended the handshake.
         if self.is_dialled and self.mismatch == "other_key":
             reason = "has another cluster key"
             is_refusal = True
@@ -415,14 +423,14 @@ class Connection(asyncio.Protocol):
         self.close(str(error) if error else "the connection was closed")
 
     def _give_up_banner(self, reason: str) -> None:
-        """Make a handshake that still waits for the peer's banner fail with this reason."""
+        """Fail a handshake that is still waiting for the peer's banner."""
         if not self._banner.done():
             self._banner.set_exception(Refused(reason))
             self._banner.exception()  # Mark the exception as retrieved: the future may have no waiter.
 
 
 def _tls_reason(error: ssl.SSLError) -> str:
-    """The reason for a failed handshake, in words."""
+    """Return a human-readable reason for a failed handshake."""
     reason = error.reason or str(error)
     words: dict[str, str] = {
         **_KEY_REASONS,
@@ -436,11 +444,11 @@ def _tls_reason(error: ssl.SSLError) -> str:
 
 
 def plain_host(host: str) -> str:
-    """An IP address, without the prefix that IPv4 gets on an IPv6 socket."""
+    """Strip the prefix that an IPv4 address gets on an IPv6 socket."""
     return host.removeprefix("::ffff:")
 
 
 def address_text(host: str, port: int) -> str:
-    """An address as it is written in settings."""
+    """Format an address as HOST:PORT or [IPv6]:PORT, as in the settings."""
     host = plain_host(host)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

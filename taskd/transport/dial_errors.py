@@ -1,4 +1,4 @@
-"""Remembers why schedulers could not be reached lately, so that a node without a leader can name the cause."""
+"""Records recent failures to reach schedulers, so that a node without a leader can report the cause."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import Enum, auto
 from msgspec import Struct
 
 REMEMBERED_S = 120.0
-REMEMBERED_MAX = 5  # Addresses that are remembered. Few, because any machine on the network can add one.
+REMEMBERED_MAX = 5  # Kept small, because any machine on the network can add an address.
 
 
 class DialCause(Enum):
@@ -27,15 +27,15 @@ class _DialError(Struct, frozen=True):
 
 
 class DialErrors:
-    """The last problem with each address. Times are monotonic."""
+    """The latest dial error for each address. Times are monotonic."""
 
     def __init__(self) -> None:
         self._by_address: dict[str, _DialError] = {}
 
     def record(self, address: str, cause: DialCause, problem: str, until: float) -> None:
-        """Remember why an address could not be reached, until the time `until`. Only the newest few are kept.
+        """Record why an address could not be reached. The error expires at `until`; only the newest few are kept.
 
-        `problem` is the rest of a sentence that begins with the address, such as "does not answer".
+        `problem` completes a sentence that starts with the address, such as "is not responding".
         """
         self._by_address.pop(address, None)
         self._by_address[address] = _DialError(cause, problem, until)
@@ -43,9 +43,9 @@ class DialErrors:
             del self._by_address[next(iter(self._by_address))]
 
     def sentences(self, now: float) -> list[str]:
-        """The problems that are still current."""
+        """Return a message for each unexpired error."""
         return [f"{address} {it.problem}" for address, it in sorted(self._by_address.items()) if now < it.until]
 
     def causes(self, now: float) -> set[DialCause]:
-        """The causes of the problems that are still current."""
+        """Return the causes of the unexpired errors."""
         return {it.cause for it in self._by_address.values() if now < it.until}

@@ -1,7 +1,7 @@
-"""Connects to other nodes. Each target is retried for ever with backoff, and its addresses are tried a moment apart.
+"""Dials other nodes. Each target is retried forever with backoff, and its addresses are tried with a short stagger.
 
-A target is an address from the settings, or the id of a node that discovery found or that was connected before. Nodes
-that were never connected are dialled rarely and rate-limited, because any machine on the LAN can announce addresses.
+A target is either an address from the settings or the ID of a node that was discovered or previously connected.
+Unverified nodes are dialed rarely and rate-limited, because any machine on the LAN can announce addresses.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from taskd.transport.dial_errors import REMEMBERED_S, DialCause
 from taskd.transport.resolver import NotResolved, Resolver
 from taskd.transport.token_bucket import TokenBucket
 
-DIAL_TIMEOUT_S = 3.0  # for one IP address, after the look-up of its name
+DIAL_TIMEOUT_S = 3.0  # per IP address, after name resolution
 DIAL_STAGGER_S = 0.1  # Delay before the next address of the same node is tried in parallel.
 REDIAL_MIN_S = 0.05
 # For this long after losing a peer, redial often: a restarted node is back within seconds, and may have to lead soon.
 REDIAL_OFTEN_S = 10.0
 REDIAL_OFTEN_MAX_S = 0.3
-# Longest pause between attempts for a node that was never connected. It can be long, because a scheduler that starts
-# announces itself and is then dialled at once.
+# Maximum backoff for a node that was never connected. It can be long, because a scheduler announces itself on startup
+# and is then dialed immediately.
 UNMET_REDIAL_MAX_S = 30.0
-# Pause before redialling an address that led to this node itself. It may belong to another machine later.
+# Delay before redialing an address that led to this node itself. It may belong to another machine later.
 ITSELF_REDIAL_S = 60.0
-UNMET_PER_S = 10.0  # Attempts per second, for all nodes together that were never connected.
+UNMET_PER_S = 10.0  # Attempts per second, shared by all nodes that were never connected.
 UNMET_BURST = 100.0
 
 
 class Dialer:
-    """All attempts of one node to connect."""
+    """Manages a node's outbound connection attempts."""
 
     def __init__(self, mesh: MeshContext, address_book: AddressBook, redial_max_s: float, random: Random) -> None:
         self._mesh = mesh
@@ -42,12 +42,12 @@ class Dialer:
         self._random = random
         self._resolver = Resolver()
         self._unmet_dial_budget = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
-        self._own_addresses: set[int | str] = set()  # addresses from the settings that lead to ourselves
-        self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
+        self._own_addresses: set[int | str] = set()  # configured addresses that lead to this node
+        self._other_versions: set[str] = set()  # addresses that just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
-        self.started_at: dict[int | str, float] = {}  # when each target was first dialled, monotonic
+        self.started_at: dict[int | str, float] = {}  # when each target was first dialed, monotonic
         self._wake_events: dict[int | str, asyncio.Event] = {}
-        self._tried_events: dict[int | str, asyncio.Event] = {}  # set when the first attempt has ended, in any way
+        self._tried_events: dict[int | str, asyncio.Event] = {}  # set when the first attempt succeeds or fails
 
     async def stop(self) -> None:
         """Stop connecting."""
@@ -57,7 +57,7 @@ class Dialer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def start(self, target: int | str) -> None:
-        """Keep dialling this target from now on. If it is waiting for its next attempt, dial at once."""
+        """Keep dialing this target from now on. If it is in backoff, dial immediately."""
         if target in self._tasks:
             if self._mesh.connection_to(target) is None:
                 self._wake_events[target].set()
@@ -69,7 +69,7 @@ class Dialer:
         task.add_done_callback(lambda task: self._forget(target, task))
 
     async def wait_until_tried(self) -> None:
-        """Wait until each present target has answered or failed once."""
+        """Wait until each current target has responded or failed once."""
         for tried in tuple(self._tried_events.values()):
             await tried.wait()
 
@@ -81,15 +81,15 @@ class Dialer:
             self._forget(target, task)
 
     def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
-        """Drop the state of a target whose dialling task has ended, unless a newer task has taken its place."""
+        """Drop a target's state after its dial task ends, unless a newer task has replaced it."""
         if self._tasks.get(target) is task:
             del self._tasks[target], self._wake_events[target], self.started_at[target]
             self._tried_events.pop(target).set()
 
     async def _dial_for_ever(self, target: int | str) -> None:
-        """Keep one target connected: dial, wait until the connection ends, and redial with exponential backoff.
+        """Keep one target connected: dial, wait for the connection to close, and redial with exponential backoff.
 
-        The target is a node id, or an address from the settings. Returns when a node has no known address left.
+        The target is a node ID or an address from the settings. Returns when a node has no known addresses left.
         """
         wait_s = 0.0
         disconnected_at = monotonic()
@@ -124,22 +124,23 @@ class Dialer:
                 wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - disconnected_at))
 
     def _take_turn(self, target: int | str, now: float) -> bool:
-        """Whether to dial now. Nodes that were only announced share a rate limit, because anybody can announce."""
+        """Return whether to dial now. Unverified nodes share a rate limit, because anyone can announce a node."""
         if isinstance(target, str) or self._address_book.is_met(target):
             return True
         return self._unmet_dial_budget.take(now)
 
     def _has_met_other_version(self, addresses: Sequence[str]) -> bool:
-        """Whether the last attempt led to a scheduler of another version, which a scheduler then has to redial often.
+        """Clear any version mismatch for these addresses, and return whether to keep redialing quickly because of it.
 
-        Both sides learn from each refusal whether the other side leads, and that answer expires within seconds.
+        Only schedulers do: each rejection tells both sides whether the other leads, and that information expires within
+        seconds.
         """
         is_found = not self._other_versions.isdisjoint(addresses)
         self._other_versions.difference_update(addresses)
         return is_found and "scheduler" in self._mesh.node.roles
 
     def _wait_max_s(self, target: int | str, disconnected_s: float) -> float:
-        """The cap on the backoff: short just after losing a peer, and long for a node that was never reached."""
+        """Return the maximum backoff: short just after losing a peer, and long for a node that was never reached."""
         if disconnected_s < REDIAL_OFTEN_S:
             return min(REDIAL_OFTEN_MAX_S, self._redial_max_s)
         if isinstance(target, int) and not self._address_book.is_met(target):
@@ -147,8 +148,10 @@ class Dialer:
         return self._redial_max_s
 
     async def dial_any(self, addresses: Sequence[str], wanted: int | None) -> Connection | None:
-        """Try the addresses a moment apart. Return the first connection to a node of our cluster that has the id
-        `wanted` (None: any id)."""
+        """Dial the addresses with a short stagger, and return the first connection to the expected node.
+
+        If `expected_node_id` is None, any node of our cluster will do.
+        """
         attempts: list[asyncio.Task[Connection | None]] = []
         try:
             for address in addresses:
@@ -167,7 +170,7 @@ class Dialer:
             await asyncio.gather(*attempts, return_exceptions=True)
 
     async def _connect(self, address: str) -> Connection | None:
-        """Open a TCP connection. If that fails, note the cause."""
+        """Open a TCP connection. On failure, record the cause and return None."""
         try:
             host, port = split_address(address)
             for ip_address in await self._resolver.addresses(host):
@@ -185,9 +188,9 @@ class Dialer:
         return None
 
     async def _dial(self, address: str, wanted: int | None) -> Connection | None:
-        """Connect to one address, and complete TLS and the hello. Returns None if that fails or finds another node.
+        """Connect to one address and complete TLS and the hello. Return None on failure or if it is the wrong node.
 
-        An address that leads to this node itself or to another protocol version is noted, because it changes the
+        An address that leads to this node itself or to another protocol version is recorded, because it changes the
         backoff.
         """
         connection = await self._connect(address)
@@ -208,12 +211,12 @@ class Dialer:
             self._other_versions.add(address)
         if connection.ended.done() or connection.peer is None:
             return None
-        # The address may belong to another node of our cluster. Keep that connection, and continue to look for the
-        # wanted node.
+        # The address may belong to another node of our cluster. Keep that connection, but continue looking for the
+        # expected node.
         return connection if wanted in (None, connection.peer.node_id) else None
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """The parts of HOST:PORT or [IPv6]:PORT. Raises ValueError."""
+    """Split HOST:PORT or [IPv6]:PORT into host and port. Raises ValueError."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)

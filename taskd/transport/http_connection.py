@@ -1,4 +1,4 @@
-"""What the connections of our HTTP servers share: the API, the file server and the dashboard."""
+"""The connection handler shared by taskd's HTTP servers: the API, the file server and the dashboard."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ REASON_CHARS_MAX = 200  # The HTTP parser quotes the request in its message.
 
 
 def error_document(error: TaskdError) -> dict[str, object]:
-    """The JSON object of an error answer, in the form of the API."""
+    """Return the JSON body of an error response, in the API's format."""
     body = {"code": error.code, "message": error.problem, "field": error.field}
     return {"error": {**body, "advice": error.advice, "details": error.details}}
 
 
 class HttpConnection(web.RequestHandler):
-    """One connection of a server. Requests are not logged, and their bodies are not decompressed.
+    """One server connection. Requests are not logged, and their bodies are not decompressed.
 
     Args:
-        options: Further arguments of aiohttp's RequestHandler.
+        options: Additional arguments for aiohttp's RequestHandler.
     """
 
     def __init__(self, http: web.Server, **options: Any) -> None:
@@ -36,10 +36,10 @@ class HttpConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer malformed HTTP and our own bugs in the same form as all other errors, and close the connection.
+        """Respond to malformed HTTP or an internal error in the standard error format, and close the connection.
 
         Raises:
-            ConnectionError: A part of another answer was already sent, or the connection is broken.
+            ConnectionError: Part of another response was already sent, or the connection is broken.
         """
         if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
             raise ConnectionError("the answer was cut off") from exc
@@ -54,9 +54,9 @@ class HttpConnection(web.RequestHandler):
         return response
 
     def malformed_error(self, reason: str) -> TaskdError:
-        """The error for a request that the HTTP parser has rejected for this reason."""
+        """Build the error for a request that the HTTP parser rejected."""
         return InvalidRequest(f"this is not valid HTTP: {reason}")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
-        """The answer for an error. A server overrides this method to add its own headers."""
+        """Build the response for an error. Servers override this to add headers."""
         return web.json_response(error_document(error), status=error.status)

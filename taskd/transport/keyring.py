@@ -1,14 +1,14 @@
-"""The cluster key in its file, and also the previous key while it is being replaced.
+"""The cluster key file, which also holds the previous key during a rotation.
 
     taskd-scheduler-key-v1:…
     previous until 2026-01-31T12:00:00Z taskd-scheduler-key-v1:…
     replaces 0123456789abcdef:… fedcba9876543210:…
 
-While both keys are accepted, nodes with the new key and nodes with only the old key can connect. The side that accepts
-a connection sends the public fingerprints of its keys in plain text, and the other side takes its first key that is
-among them. For keys that are no longer accepted, the file keeps the fingerprint, so that a daemon that still runs with
-such a key recognises the file of its own cluster. Schedulers also keep the signing secret, because tasks run for weeks,
-and an attempt is signed with the key that was current when it started.
+While both keys are accepted, nodes with the new key and nodes with only the old key can connect. The accepting side
+sends its keys' public fingerprints in plaintext, and the dialing side picks its first key that matches. The file keeps
+the fingerprints of keys that are no longer accepted, so that a daemon still running with such a key recognizes its own
+cluster's file. Schedulers also keep the signing secret, because tasks can run for weeks and an attempt is signed with
+the key that was current when it started.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from taskd.util.system.private_files import read_private, save_private
 _PREVIOUS = "previous until "
 _REPLACES = "replaces "
 _REPLACED = re.compile(r"([0-9a-f]{16})(?::([A-Za-z0-9_-]{43}))?")
-REPLACED_MAX = 8  # Replaced keys that the file remembers. A daemon that misses more key changes needs a restart.
+REPLACED_MAX = 8  # Replaced keys kept in the file. A daemon that misses more rotations needs a restart.
 _SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suffix.
 
 
@@ -39,7 +39,7 @@ class KeyRefused(Refused):
 
 
 class Replaced(Struct, frozen=True):
-    """What is kept of a key that is no longer accepted. Workers have no `signing_secret`."""
+    """The remains of a key that is no longer accepted. Workers have no `signing_secret`."""
 
     fingerprint: str
     signing_secret: bytes = b""
@@ -55,8 +55,10 @@ class Replaced(Struct, frozen=True):
 
 
 class Keys(Struct, frozen=True):
-    """The content of a key file. `until_utc`: until when the previous key is accepted. `replaced`: earlier keys of
-    this cluster, latest first."""
+    """The contents of a key file.
+
+    The previous key is accepted until `until_utc`. `replaced` lists the cluster's earlier keys, newest first.
+    """
 
     current: Key
     previous: Key | None = None
@@ -65,12 +67,12 @@ class Keys(Struct, frozen=True):
 
     @property
     def role(self) -> Role:
-        """The role that needs such a key. With a scheduler key, a machine can also be a worker."""
+        """The role that this key is for. A machine with a scheduler key can also be a worker."""
         return "scheduler" if isinstance(self.current, SchedulerKey) else "worker"
 
     @property
     def text(self) -> str:
-        """The text of the file. Secret. One line, and one more each for a previous key and for replaced keys."""
+        """The file's (secret) text: one line each for the current key, the previous key and the replaced keys."""
         lines = [self.current.text]
         if self.previous is not None:
             lines.append(f"{_PREVIOUS}{format_instant(self.until_utc)} {self.previous.text}")
@@ -90,42 +92,44 @@ class Keys(Struct, frozen=True):
 
     @property
     def _all(self) -> tuple[Replaced, ...]:
-        """All keys in the form that is kept after they are replaced, the current one first."""
+        """All keys as ReplacedKey records, the current one first."""
         return (*(Replaced.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
 
     def followed_by(self, key: Key, until_utc: float | None) -> Keys:
-        """The content after a change to `key`. The current key is accepted until `until_utc`; None: it is no longer
-        accepted."""
+        """Return the keys after rotating to `key`.
+
+        The current key stays accepted until `until_utc`, or is revoked immediately if that is None.
+        """
         if until_utc is None:
             return Keys(key, replaced=self._all[:REPLACED_MAX])
         # The current key, `_all[0]`, becomes the previous one, and all older keys count as replaced.
         return Keys(key, self.current, until_utc, self._all[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
-        """The same content after the previous key has expired: that key joins the replaced keys."""
+        """Return the keys after the previous key expires and becomes a replaced key."""
         return Keys(self.current, replaced=self._all[1:][:REPLACED_MAX])
 
     def valid(self, now_utc: float) -> tuple[Key, ...]:
-        """The keys that are accepted at this time, the current one first."""
+        """Return the keys accepted at `now_utc`, the current one first."""
         if self.previous is not None and now_utc < self.until_utc:
             return (self.current, self.previous)
         return (self.current,)
 
     def signing_secrets(self, now_utc: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """The signing secrets of the accepted keys, and those of the replaced keys. A worker has none."""
+        """Return the signing secrets of the accepted keys and of the replaced keys. A worker has none."""
         secrets = tuple(key.signing_secret for key in self._all if key.signing_secret)
         count = len(self.valid(now_utc))
         return secrets[:count], secrets[count:]
 
     def of_workers(self) -> Keys:
-        """The corresponding key file for machines that are only workers."""
+        """Return the corresponding keys for worker-only machines."""
         previous = self.previous
         old = _of_workers(previous) if previous is not None else None
         replaced = tuple(Replaced(key.fingerprint) for key in self.replaced)
         return Keys(_of_workers(self.current), old, self.until_utc, replaced)
 
     def save(self, path: Path, *, force: bool = False) -> None:
-        """Write the key file. Raises ConfigError if it has other content, unless `force`."""
+        """Write the key file. Raises ConfigError if it exists with different contents, unless `force` is set."""
         save_private(path, self.text, force)
 
 
@@ -172,7 +176,10 @@ def _parse_replaced(line: str) -> tuple[Replaced, ...]:
 
 
 def load_keys(path: Path) -> Keys | None:
-    """The keys in a file; None if there is no file. Raises ConfigError, also if other users can read the file."""
+    """Load a key file, or return None if it does not exist.
+
+    Raises ConfigError if it is invalid or readable by other users.
+    """
     text = read_private(path, may_be_mounted=True)
     if text is None:
         return None
@@ -183,7 +190,7 @@ def load_keys(path: Path) -> Keys | None:
 
 
 class KeyRing:
-    """The TLS contexts of one node, one for each of its keys."""
+    """A node's TLS contexts, one per key."""
 
     def __init__(self, keys: Keys, node: NodeInfo, utc: Callable[[], float] = time.time) -> None:
         self.keys = keys
@@ -196,7 +203,7 @@ class KeyRing:
 
     @property
     def current(self) -> Credentials:
-        """The context of the current key."""
+        """The credentials of the current key."""
         return self._credentials[0]
 
     @property
@@ -216,36 +223,36 @@ class KeyRing:
 
     @property
     def ends_in_s(self) -> float | None:
-        """How long the previous key is still accepted. None if no previous key is accepted."""
+        """How much longer the previous key is accepted, or None if there is no accepted previous key."""
         if self.keys.previous is None:
             return None
         left_s = self.keys.until_utc - self._utc()
         return left_s if left_s > 0 else None
 
     def credentials_to_dial(self, offered: tuple[str, ...]) -> Credentials:
-        """The first of our keys that the other side accepts. Raises KeyRefused."""
+        """Return the credentials of our first key that the other side accepts. Raises KeyRejected."""
         for credentials in self._valid:
             if credentials.fingerprint in offered:
                 return credentials
         raise KeyRefused("has another cluster key")
 
     def credentials_of(self, context: ssl.SSLContext) -> Credentials:
-        """The key of this context. Raises KeyRefused if it is no longer accepted."""
+        """Return the credentials that own this TLS context. Raises KeyRejected if the key is no longer accepted."""
         for credentials in self._valid:
             if context in (credentials.client, credentials.server):
                 return credentials
         raise KeyRefused("uses an expired cluster key")
 
     def _choose_server(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
-        """The SNI callback: switch to the key that the client names. Returns None to go on, or a TLS alert."""
+        """SNI callback: switch to the key that the client requests. Return None to continue, or a TLS alert."""
         for credentials in self._valid:
             if name == server_name(credentials) and credentials.server is not None:
                 tls.context = credentials.server
                 return None
-        # A client that names no key is not one of our nodes. The handshake fails with any key.
+        # A client that requests no key is not one of our nodes. The handshake fails with any key.
         return None if name is None else ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
 
 
 def server_name(credentials: Credentials) -> str:
-    """The server name that asks for this key."""
+    """Return the SNI name that requests this key."""
     return credentials.fingerprint + _SNI

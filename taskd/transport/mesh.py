@@ -1,8 +1,8 @@
-"""All connections of one node: admission of peers, one connection for each pair of nodes, and their messages.
+"""Manages a node's peer connections: admission, one connection per pair of nodes, and message dispatch.
 
-Workers connect to every scheduler that they discover. Of two schedulers, the scheduler with the higher node id
-connects. Discovery gives only hints; certificates prove a node's identity. handshake_limits.py limits unknown clients
-on the listening port.
+Workers connect to every scheduler they discover. Between two schedulers, the one with the higher node ID dials.
+Discovery provides only hints; certificates prove a node's identity. handshake_limits.py rate-limits unknown clients on
+the listening port.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ from taskd.transport.rotation import Rotation
 from taskd.util.formats.problem import Problem
 
 PORT_DEFAULT = 7710
-# Listening on all addresses is safe, because both sides must show a TLS certificate.
+# Listening on all addresses is safe, because both sides must present a TLS certificate.
 ALL_ADDRESSES = ("", "*", "::", "0.0.0.0")  # noqa: S104
 # Peers connected at the same time. Limited, because one worker key can be used for any number of nodes.
 PEERS_MAX = 4096
 PEERS_PER_HOST_MAX = 1536
-KNOWN_NODES_MAX = 8192  # Nodes that are remembered after they have connected, to count reconnects.
-TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
+KNOWN_NODES_MAX = 8192  # Previously connected nodes to track, for counting reconnects.
+TWINS_MAX = 4  # Maximum number of other nodes with our node ID to check concurrently.
 TWIN_REDIAL_S = 10.0
-FIRST_ANSWERS_S = 5.0  # As long as a handshake may take.
+FIRST_ANSWERS_S = 5.0  # The same as the handshake timeout.
 FIRST_ANSWERS_POLL_S = 0.02
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
@@ -64,7 +64,7 @@ class PeerView(Struct, frozen=True):
     round_trip_s: float | None
     clock_offset_s: float | None
     files_port: int  # 0: none
-    problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
+    problems: tuple[Problem, ...] = ()  # as reported by the peer
     newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
 
     @property
@@ -73,17 +73,18 @@ class PeerView(Struct, frozen=True):
 
 
 class _LivenessProbe(Struct, frozen=True):
-    """A ping that asks whether the peer of a connection is still alive."""
+    """A ping that checks whether a connection's peer is still alive."""
 
     connection: Connection
     ping_number: int
 
 
 class Mesh:
-    """The peers of one node. Events are delivered at once and in order, on the event loop.
+    """A node's peers. Events are delivered synchronously and in order, on the event loop.
 
     Args:
-        is_expected_back: `stop` sends no Goodbye, so peers wait for this node, unless `leave_for_good` was called.
+        will_restart: Make `stop` skip the Goodbye so that peers wait for this node, unless `mark_permanent_stop` was
+            called.
         standing: Returns what to report to a node of another version.
     """
 
@@ -113,7 +114,7 @@ class Mesh:
         self.standing = standing
         self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
-        self.taken_port = 0  # the usual port, if another program has it
+        self.taken_port = 0  # the default port, if another program is using it
         self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
         self._listen = listen
         self._join = join
@@ -132,10 +133,10 @@ class Mesh:
         self._half_open: dict[Connection, None] = {}  # oldest first
         self._open_connections: dict[int, Connection] = {}
         self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
-        self._known_nodes: dict[int, None] = {}  # the ids of the nodes that have connected, oldest first
+        self._known_nodes: dict[int, None] = {}  # IDs of nodes that have connected, oldest first
         self._probes: dict[int, _LivenessProbe] = {}  # by node id
         self._tasks: set[asyncio.Task[None]] = set()
-        self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
+        self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node ID
         self._is_expected_back = is_expected_back
         self._is_stopping = False
 
@@ -154,10 +155,10 @@ class Mesh:
                 self._dialer.start(node_id)
 
     async def wait_for_first_answers(self, scheduler_ids: Collection[int]) -> None:
-        """After `start`: wait until each known address was tried once, and these schedulers are connected.
+        """After `start`, wait until each known address has been tried once and these schedulers are connected.
 
-        A scheduler gets FIRST_ANSWERS_S to be discovered, because its address may be unsaved or stale, and
-        FIRST_ANSWERS_S from the first dial to respond.
+        A scheduler gets INITIAL_CONNECT_S to be discovered, because its address may be unsaved or stale, and another
+        INITIAL_CONNECT_S from the first dial to respond.
         """
         began_at = monotonic()
         with contextlib.suppress(TimeoutError):
@@ -195,11 +196,11 @@ class Mesh:
             self._log("info", "listening", address=address_text(*listening.getsockname()[:2]))
 
     def leave_for_good(self) -> None:
-        """Let `stop` send Goodbye, because this node will not start again at once."""
+        """Make `stop` send Goodbye, because this node will not restart right away."""
         self._is_expected_back = False
 
     async def stop(self, reason: str) -> None:
-        """Close everything. All peers get a Goodbye, unless this node is expected back."""
+        """Close all connections. Peers get a Goodbye unless this node will restart."""
         self._is_stopping = True
         self.rotation.stop()
         for acceptor in self._acceptors:
@@ -209,7 +210,7 @@ class Mesh:
         await self._dialer.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for connection in (*self._half_open, *list(self._open_connections.values())):
-            if self._is_expected_back:  # After a Goodbye, the tasks that keep running would go to other workers.
+            if self._is_expected_back:  # After a Goodbye, tasks that are still running would be reassigned.
                 connection.close("restarting")
             else:
                 connection.goodbye(reason)
@@ -226,7 +227,7 @@ class Mesh:
         return self.ring.keys.current.fingerprint
 
     def _connections(self) -> list[Connection]:
-        """All connections that use a cluster key, also before their hello."""
+        """Return all connections that use a cluster key, including half-open ones."""
         return [
             connection for connection in (*self._open_connections.values(), *self._half_open) if connection.fingerprint
         ]
@@ -234,8 +235,7 @@ class Mesh:
     # -- Sending and status --------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: msg.Message) -> bool:
-        """Send to a connected peer, together with everything else of this turn. Returns False if it is not
-        connected."""
+        """Queue a message for a peer, to be sent in this event loop iteration. Return False if it is not connected."""
         connection = self._open_connections.get(node_id)
         if connection is None:
             return False
@@ -243,20 +243,19 @@ class Mesh:
         return True
 
     def disconnect(self, node_id: int, reason: str) -> None:
-        """Close the connection to a peer that breaks the protocol. It is reconnected like any lost peer."""
+        """Close the connection to a peer that violated the protocol. It is reconnected like any lost peer."""
         connection = self._open_connections.get(node_id)
         if connection is not None:
             self._log("warning", "peer disconnected", node=node_id, reason=reason)
             connection.goodbye(reason)
 
     async def drained(self, node_id: int) -> None:
-        """Wait until little data is unsent for this peer."""
+        """Wait until this peer's write buffer drains."""
         connection = self._open_connections.get(node_id)
         if connection is not None:
             await connection.drained()
 
     def peers(self) -> list[PeerView]:
-        """All connected peers."""
         views = []
         for connection in self._open_connections.values():
             session = connection.session
@@ -277,8 +276,9 @@ class Mesh:
         return views
 
     def report_problems(self, problems: tuple[Problem, ...]) -> None:
-        """Send this node's problems and the fingerprint of its key to all schedulers if they have changed, and to
-        schedulers that connect later."""
+        """Send this node's problems and key fingerprint to all schedulers if they changed, and to any that connect
+        later.
+        """
         report = msg.Problems(problems, self.fingerprint)
         if report != self._reported_problems:
             self._reported_problems = report
@@ -291,19 +291,18 @@ class Mesh:
             connection.send(self._reported_problems)
 
     def problems(self) -> list[Problem]:
-        """Problems about nodes that cannot connect to this node, and schedulers that this node cannot reach."""
+        """Return problems for nodes that cannot connect to this node, and schedulers that it cannot reach."""
         now = monotonic()
         return self._refused_nodes.problems(now) + self._peer_exchange.problems(now)
 
     def silence_s(self) -> float:
-        """The longest time for which a connected peer has sent nothing. 0 without peers."""
+        """Return the longest time that any connected peer has been silent, or 0 if there are no peers."""
         return max((monotonic() - connection.heard_at for connection in self._open_connections.values()), default=0.0)
 
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str = "", until: float = inf) -> None:
-        """Record that a scheduler may be at these addresses, according to the announcement `name`. Dial that scheduler,
-        unless it is the side that dials."""
+        """Record that announcement `name` lists these addresses for a scheduler, and dial it unless it dials us."""
         if node_id == self.node.node_id or self._is_stopping:
             return
         if "scheduler" in self.node.roles and node_id > self.node.node_id:
@@ -314,13 +313,13 @@ class Mesh:
         self._dialer.start(node_id)
 
     def remove_hint(self, node_id: int, name: str = "") -> None:
-        """An announcement was withdrawn."""
+        """Remove a withdrawn announcement."""
         self.address_book.remove(node_id, name)
 
     def add_stranger(self, address: str, cluster: str = "") -> None:
-        """Record that a scheduler of another cluster was announced, to help explain why this node has no leader.
+        """Record an announced scheduler from another cluster, to help explain why this node has no leader.
 
-        `cluster` is its cluster's name if it has our key, and empty if it has another key.
+        `cluster` is its cluster name if it has our key, and empty if it has a different key.
         """
         cause, problem = DialCause.KEY, "runs a scheduler with another cluster key"
         if cluster:
@@ -329,14 +328,14 @@ class Mesh:
         self.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
-        """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""
+        """Dial another store or process that announces our node ID, so that both sides detect the conflict."""
         twin = tuple(addresses)
         if not self._is_stopping and len(self._twins) < TWINS_MAX and twin not in self._twins:
             self._twins.add(twin)
             self._spawn(self._keep_dialling_twin(twin))
 
     async def _keep_dialling_twin(self, addresses: tuple[str, ...]) -> None:
-        """Redial a node that has our own id for as long as it answers, so that both sides keep reporting the clash."""
+        """Redial a node with our ID for as long as it responds, so that both sides keep reporting the conflict."""
         try:
             while True:
                 began_at = monotonic()
@@ -348,7 +347,7 @@ class Mesh:
             self._twins.discard(addresses)
 
     def new_connection(self) -> Connection:
-        """A connection that is about to be opened."""
+        """Create an outbound connection that is about to be opened."""
         return Connection(self, is_dialled=True)
 
     def track_half_open(self, connection: Connection) -> None:
@@ -356,7 +355,7 @@ class Mesh:
         self._half_open[connection] = None
 
     def connection_to(self, target: int | str) -> Connection | None:
-        """The open connection to a node, or to an address from the settings."""
+        """Return the open connection to a node ID or configured address, if any."""
         if isinstance(target, int):
             return self._open_connections.get(target)
         return next(
@@ -372,7 +371,7 @@ class Mesh:
     # -- Accepting -----------------------------------------------------------------------------------------------------
 
     def _admit(self, host: str, port: str) -> bool:
-        """Whether an incoming connection may start a TLS handshake under the rate limits. A refusal is logged."""
+        """Whether the rate limits allow an incoming connection to start a TLS handshake. Rejections are logged."""
         now = monotonic()
         reason = self.handshake_limiter.admit(host, now)
         if reason:
@@ -401,8 +400,10 @@ class Mesh:
         await connection.secure()
 
     def _limit_half_open(self, host: str) -> None:
-        """Make space for one more connection without a hello. The source with the most such connections loses its
-        oldest, so an attacker only pushes out its own connections."""
+        """Enforce the half-open connection limits before accepting another from `host`.
+
+        The source with the most half-open connections loses its oldest, so an attacker only evicts its own.
+        """
         accepted = [other for other in self._half_open if not other.is_dialled]
         source = source_of(host)
         from_source = [other for other in accepted if source_of(other.host) == source]
@@ -414,15 +415,15 @@ class Mesh:
             oldest.close("has too many unfinished connections", is_refusal=True)
 
     def _log_accept_error(self, error: OSError) -> None:
-        """This process cannot accept connections at the moment."""
+        """Log that this process currently cannot accept connections."""
         self.refusals.log_throttled(
             "accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror
         )
 
-    # -- Reports of connections ----------------------------------------------------------------------------------------
+    # -- Connection callbacks ------------------------------------------------------------------------------------------
 
     def connection_open(self, connection: Connection) -> None:
-        """A peer has sent a valid hello. Accept it, unless we already have a working connection to it."""
+        """Accept a peer that sent a valid hello, unless we already have a working connection to it."""
         self._half_open.pop(connection, None)
         node = connection.peer
         now = monotonic()
@@ -446,16 +447,16 @@ class Mesh:
         self.peer_hosts[connection.host] += 1
         self._peer_exchange.on_peer_up(connection)
         self._refused_nodes.on_connected(connection.host, node.node_id)
-        # Report only if there is news: a problem, or a newest key other than the one that opened this connection.
+        # Report only if there is something new: a problem, or a newer key than this connection's.
         if self._reported_problems.problems or self._reported_problems.fingerprint not in ("", connection.fingerprint):
             self._send_problems(connection)
         self._on_event(PeerUp(node))
 
     def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
-        """Choose between a new connection and an existing one to the same node id, and close the loser.
+        """Choose between a new connection and an existing one to the same node ID, and close the loser.
 
-        Returns whether the new connection stays. It wins only if the old one has been silent for two heartbeats.
-        Otherwise it is a duplicate, or comes from another node with the same id, a restarted process or a copied disk.
+        Returns whether the new connection is kept. It wins only if the old one has been silent for two heartbeats.
+        Otherwise it is a duplicate, or comes from another node with the same ID, a restarted process or a copied disk.
         """
         old = self._open_connections.get(node.node_id)
         if old is None or old.peer is None:
@@ -483,10 +484,10 @@ class Mesh:
         return False
 
     def _check_restart_or_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
-        """Decide whether a second process of a connected node is a restart or runs from a copied disk.
+        """Determine whether a second process of a connected node is a restart or runs from a copied disk.
 
-        After a restart the old process is dead, although its data may still arrive. So the old connection gets a ping,
-        and the new process retries in a moment. An answer to the ping proves that the new process is a copy.
+        After a restart the old process is dead, although its data may still arrive. So the old connection is pinged,
+        and the new process retries shortly. A reply to the ping proves that the new process is a copy.
         """
         probe = self._probes.get(node.node_id)
         assert old.session is not None
@@ -532,9 +533,9 @@ class Mesh:
             self._on_event(Received(node_id, events))
 
     def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None:
-        """Clean up after a closed connection, and record the reason if it was a refusal.
+        """Clean up after a closed connection, and record the reason if it was rejected.
 
-        The core gets PeerDown if this was the peer's active connection, and Collided if our node id turned out to be
+        The core gets PeerDown if this was the peer's active connection, and Collided if our node ID turned out to be
         taken.
         """
         self._half_open.pop(connection, None)
@@ -552,13 +553,13 @@ class Mesh:
             is_orderly = session is not None and session.goodbye is not None
             self._on_event(PeerDown(node.node_id, reason, is_orderly))
 
-        # Only accepted from a scheduler, because this report can end a node that is starting.
+        # Trust this only from a scheduler, because it can terminate a node that is starting.
         is_believed = session is not None and "scheduler" in session.certified_roles
         if session is not None and session.taken_by and is_believed and not self._is_stopping:
             self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
 
     def _record_refusal(self, connection: Connection, reason: str) -> None:
-        """Log why a connection was refused, and keep the reason for the list of problems."""
+        """Log why a connection was rejected, and record the reason for the problem list."""
         session = connection.session
         self.refusals.record(
             connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
@@ -572,14 +573,16 @@ class Mesh:
             self.dial_errors.record(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
-        """Record that a node of our cluster was refused for its protocol version, and tell the core if it leads."""
+        """Record that a node of our cluster was rejected for its protocol version, and tell the core whether it
+        leads.
+        """
         now = monotonic()
         node_id = session.certified_id
         is_scheduler = "scheduler" in session.certified_roles
         self._refused_nodes.record_other_version(node_id, refusal, now)
         if connection.is_dialled:
             self.address_book.on_version_refused(node_id, connection.address, now)
-        elif is_scheduler:  # It may lead. As a known address, it gets through even in a flood of handshakes.
+        elif is_scheduler:  # It may be the leader. As a known address, it gets through even in a handshake flood.
             self.handshake_limiter.on_hello(connection.host, now)
         if not self._is_stopping:
             is_newer = refusal.protocol > session.protocol

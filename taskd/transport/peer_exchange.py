@@ -1,8 +1,7 @@
-"""Schedulers send their peers the addresses of other schedulers. So a node that has found one scheduler finds all of
-them, even on a LAN without multicast.
+"""Peer exchange: schedulers send their peers the addresses of other schedulers.
 
-Like addresses from mDNS, these addresses are only hints where to connect. They also show a node which schedulers it
-ought to reach.
+A node that has found one scheduler thus finds all of them, even on a LAN without multicast. Like mDNS results, these
+addresses are only hints. They also tell a node which schedulers it should be able to reach.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from taskd.util.formats.problem import Problem
 
 RESEND_S = 60.0
 HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated, because its scheduler may be gone.
-UNREACHED_S = 20.0  # Time to connect to a scheduler that another scheduler has named.
-# The name of hints from peers in the address book. Hints from mDNS have the name of their record.
+UNREACHED_S = 20.0  # Time allowed to connect to a scheduler that another scheduler reported.
+# The address book name for hints from peers. Hints from mDNS use the name of their record.
 HINT_NAME = "reported by a scheduler"
 
 
 class PeerExchange:
-    """The schedulers that this node is connected to, and where each of them listens."""
+    """Tracks the schedulers that this node is connected to, and their listening addresses."""
 
     def __init__(self, mesh: MeshContext) -> None:
         self._mesh = mesh
@@ -47,7 +46,7 @@ class PeerExchange:
         self._update_unreached()
 
     def on_peer_down(self, node_id: int) -> None:
-        """A peer is gone. Other peers keep their hints, because they may still reach it."""
+        """Stop tracking a disconnected peer. Other peers keep their hints, because they may still reach it."""
         del self._connections[node_id]
         self._named_by.pop(node_id, None)
         self._update_unreached()
@@ -55,7 +54,7 @@ class PeerExchange:
             self._send_addresses(self._connections.values())
 
     def on_schedulers(self, connection: Connection, message: Schedulers) -> None:
-        """Handle a scheduler's report: tell our peers where it listens, and dial the other schedulers that it names."""
+        """Handle a scheduler's report: tell our peers where it listens, and dial the other schedulers that it lists."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         place = address_text(connection.host, message.port)
@@ -69,7 +68,7 @@ class PeerExchange:
         self._update_unreached()
 
     def problems(self, now: float) -> list[Problem]:
-        """Report the schedulers that another scheduler reaches but we do not. We could not follow them as leaders."""
+        """Report the schedulers that another scheduler can reach but we cannot. We could not follow them as leaders."""
         found = []
         for place, since in self._unreached.items():
             if now - since >= UNREACHED_S:
@@ -79,7 +78,7 @@ class PeerExchange:
         return found
 
     def _update_unreached(self) -> None:
-        """Record since when each node that a peer has named is without a connection to us."""
+        """Track how long each scheduler reported by a peer has had no connection to us."""
         now = monotonic()
         unreached = {}
         for places in self._named_by.values():
@@ -101,8 +100,11 @@ class PeerExchange:
 
 
 def _may_dial(address: str, sender_host: str) -> bool:
-    """Whether to dial an address from a peer: private addresses always, public and loopback addresses only if the peer
-    itself has such an address."""
+    """Whether to dial an address reported by a peer.
+
+    Private addresses are always allowed; public and loopback addresses only if the peer's own address is of the same
+    kind.
+    """
     try:
         ip = ipaddress.ip_address(split_address(address)[0])
         theirs = ipaddress.ip_address(sender_host)

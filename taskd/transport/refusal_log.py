@@ -1,4 +1,4 @@
-"""Logs refused connections: one line per minute for each source, however often it tries."""
+"""Logs rejected connections, throttled to one line per minute per source."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ KEY_ADVICE = (
 
 
 class RefusalLog:
-    """Counts refused connections and logs them now and then."""
+    """Counts rejected connections and logs them with throttling."""
 
     def __init__(self, log: Callable[..., None]) -> None:
         self.count = 0
         self._log = log
-        # For each source: when it was last logged, and the number of refusals since then.
+        # Per source: when it was last logged, and the number of rejections since then.
         self._sources: OrderedDict[str, tuple[float, int]] = OrderedDict()
         self._minute_began_at = 0.0
         self._lines = 0
-        self._unlogged = 0  # refusals that were not logged because of LINES_MAX
+        self._unlogged = 0  # rejections not logged because of LINES_MAX
 
     def record(self, source: str, address: str, reason: str, now: float, *, blames_key: bool = False) -> None:
-        """A connection was refused. Each `source` gets one line per minute; `address` and `reason` are its text."""
+        """Count a rejected connection, and log it at most once a minute per `source`."""
         self.count += 1
         advice = {"advice": KEY_ADVICE} if blames_key else {}
         self.log_throttled(source, now, "warning", "peer refused", address=address, reason=reason, **advice)

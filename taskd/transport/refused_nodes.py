@@ -1,7 +1,7 @@
-"""Remembers other taskd nodes that cannot connect to this one, for the list of problems.
+"""Tracks other taskd nodes that cannot connect to this one, for the problem list.
 
-Such a node tries again every few seconds, so a node that has stopped trying is forgotten. Port scanners and other
-programs do not count. Times are monotonic.
+Such a node retries every few seconds, so one that stops retrying is dropped. Port scanners and other programs are
+ignored. Times are monotonic.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from taskd.protocol.session import Mismatch
 from taskd.protocol.versions import VersionRefusal
 from taskd.util.formats.problem import Problem
 
-REMEMBERED_S = 45.0  # Longer than the longest pause between two tries (dialing.py).
-# Hosts remembered for each cause. Few, because any machine on the network can claim to have another key.
+REMEMBERED_S = 45.0  # Longer than the maximum redial backoff (dialing.py).
+# Kept small, because any machine on the network can claim to have another key.
 REMEMBERED_MAX = 5
-OTHER_VERSIONS_MAX = 1000  # Nodes of other versions have shown a certificate, so more of them are remembered.
+OTHER_VERSIONS_MAX = 1000  # Nodes of other versions have presented a certificate, so more of them are kept.
 NAMED_MAX = 30
 
 VERSION_ADVICE = "on a machine that has the newest version: taskd node upgrade"
@@ -43,16 +43,16 @@ class _OtherVersion(Struct, frozen=True):
 
 
 class RefusedNodes:
-    """The last refusal of each host, by cause, and of each node that has another version."""
+    """The latest rejection of each host, by cause, and of each node with another version."""
 
     def __init__(self) -> None:
         self._by_cause: dict[Mismatch, dict[str, _Refusal]] = {cause: {} for cause in _ADVICE}
         self._other_versions: dict[int, _OtherVersion] = {}
 
     def record(self, cause: Mismatch, host: str, reason: str, now: float) -> None:
-        """Remember a host's latest refusal. Only the newest few hosts are kept for each cause.
+        """Record a host's latest rejection. Only the newest few hosts are kept per cause.
 
-        `reason` is the rest of a sentence about the other node, such as "has another cluster key".
+        `reason` completes a sentence about the other node, such as "has another cluster key".
         """
         by_host = self._by_cause[cause]
         by_host.pop(host, None)
@@ -67,14 +67,14 @@ class RefusedNodes:
             del self._other_versions[next(iter(self._other_versions))]
 
     def on_connected(self, host: str, node_id: int) -> None:
-        """Forget the refusals of a host that has connected, because its key and version now match."""
+        """Clear the rejections of a host that has connected, because its key and version now match."""
         self._other_versions.pop(node_id, None)
         for cause, by_host in self._by_cause.items():
-            if cause != "same_id":  # One of two nodes with the same id always gets its connection.
+            if cause != "same_id":  # One of two nodes with the same ID always manages to connect.
                 by_host.pop(host, None)
 
     def has_same_id_since(self, since: float) -> bool:
-        """Whether two nodes with one id were seen since this time."""
+        """Whether two nodes with the same ID were seen since this time."""
         return any(refusal.at >= since for refusal in self._by_cause["same_id"].values())
 
     def problems(self, now: float) -> list[Problem]:
@@ -87,7 +87,7 @@ class RefusedNodes:
         return self._version_problems(now) + by_address
 
     def _version_problems(self, now: float) -> list[Problem]:
-        """One problem for each version, which names its nodes."""
+        """Return one problem per version, listing the nodes that run it."""
         names: dict[tuple[int, str], list[str]] = defaultdict(list)
         for other in self._other_versions.values():
             if now < other.at + REMEMBERED_S:

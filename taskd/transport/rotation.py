@@ -1,5 +1,7 @@
-"""Replaces the cluster key of a running node. Connections stay open while their key is accepted, and new connections
-use an accepted key."""
+"""Rotates the cluster key of a running node.
+
+Connections stay open as long as their key is accepted, and new connections use an accepted key.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,11 @@ from taskd.transport.keyring import KeyRing, Keys
 
 GRACE_CHECK_S = 60.0  # Check the expiry at least this often, because the clock may be changed while we wait.
 CLOSE_EVERY_S = 0.05  # The pause between closing two connections that use an expired key.
-CLOSE_WITHIN_S = 1.0  # Time to close all connections of a key that an operator has revoked: it may be stolen.
+CLOSE_WITHIN_S = 1.0  # Deadline to close all connections that use a revoked key, which may be stolen.
 
 
 class Rotation:
-    """The keys of one node, and the expiry of the previous key. `on_keys` gets each change of the signing secrets."""
+    """Holds a node's keys and expires the previous one. `on_keys` is called whenever the signing secrets change."""
 
     def __init__(
         self,
@@ -49,12 +51,12 @@ class Rotation:
             self._timer = None
 
     def change(self, keys: Keys) -> bool:
-        """Use the content of the key file from now on. Return whether it has changed.
+        """Switch to these keys, and return whether they changed.
 
-        Connections stay open, unless their key is no longer accepted.
+        Connections stay open unless their key is no longer accepted.
 
         Raises:
-            ConfigError: The keys do not descend from any of our keys, so they would move this node to another cluster.
+            ConfigError: The keys do not descend from any of ours, so they would move this node to another cluster.
         """
         if keys.text == self.ring.keys.text:
             return False
@@ -77,8 +79,11 @@ class Rotation:
             self._close_outdated_connections()
 
     def _close_outdated_connections(self, within_s: float | None = None) -> None:
-        """A key is no longer accepted. Close its connections one after the other and without a goodbye, so that nodes
-        with the new key reconnect at once and nothing is lost."""
+        """Close the connections whose key is no longer accepted.
+
+        They are closed one by one and without a Goodbye, so that nodes with the new key reconnect immediately and
+        nothing is lost.
+        """
         valid = self.ring.fingerprints
         old = [connection for connection in self._connections() if connection.fingerprint not in valid]
         self._log("info", "the previous cluster key is no longer accepted", connections=len(old))

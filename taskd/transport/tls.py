@@ -1,11 +1,11 @@
-"""Keys and TLS of the peer port: one cluster secret, two authorities, and certificates that nodes issue to themselves.
+"""Cluster keys and TLS for the peer port: one cluster secret, two CAs, and self-issued node certificates.
 
-    cluster secret ─HKDF─▶ scheduler authority
-                   ─HKDF─▶ worker secret ─HKDF─▶ worker authority
+    cluster secret ─HKDF─▶ scheduler CA
+                   ─HKDF─▶ worker secret ─HKDF─▶ worker CA
 
-The machine of a worker has the worker secret and the certificate of the scheduler authority. It can prove that it is a
-worker and check that a scheduler is one, but it cannot sign a certificate of a scheduler. Ed25519 is deterministic, and
-serial numbers and dates are fixed, so all nodes derive exactly the same certificates.
+A worker machine holds the worker secret and the scheduler CA's certificate. It can authenticate as a worker and verify
+schedulers, but it cannot sign a scheduler certificate. Ed25519 is deterministic and serial numbers and dates are fixed,
+so all nodes derive identical CA certificates.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ _SCHEDULER_PREFIX = "taskd-scheduler-key-v1:"
 _WORKER_PREFIX = "taskd-worker-key-v1:"
 _AUTHORITY_BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
 _AUTHORITY_END = datetime(2120, 1, 1, tzinfo=UTC)
-# A node issues itself a new certificate at each start. Clocks of machines without a battery may be years behind.
+# Each node issues itself a new certificate at startup. Machines without a battery-backed clock may be years behind.
 _LEAF_DAYS = 3650
-# The holder of a cluster key can sign certificates that OpenSSL accepts but that contain nonsense.
+# Anyone with a cluster key can sign malformed certificates that OpenSSL still accepts.
 _CERTIFICATE_ERRORS = (
     x509.ExtensionNotFound,
     x509.DuplicateExtension,
@@ -51,7 +51,7 @@ def _derive(secret: bytes, purpose: bytes) -> bytes:
 
 
 class Authority:
-    """One of the two authorities of a cluster, with its private key."""
+    """One of a cluster's two certificate authorities, including its private key."""
 
     def __init__(self, seed: bytes, role: Role) -> None:
         self.key = Ed25519PrivateKey.from_private_bytes(seed)
@@ -71,7 +71,7 @@ class Authority:
         )
 
     def issue(self, uri: str) -> bytes:
-        """A certificate for this URI and its private key, as PEM. Raises ConfigError if the clock is far behind."""
+        """Return a new private key and certificate for `uri` as PEM. Raises ConfigError if the clock is far behind."""
         key = Ed25519PrivateKey.generate()
         now = datetime.now(UTC)
         if now < _AUTHORITY_BEGIN:
@@ -120,7 +120,7 @@ def _key_usage(signs_certificates: bool) -> x509.KeyUsage:
 
 
 class WorkerKey:
-    """The key on the machine of a worker: the worker secret, and the certificate of the scheduler authority (DER)."""
+    """A worker machine's key: the worker secret and the scheduler CA's certificate (DER)."""
 
     def __init__(self, secret: bytes, scheduler_certificate: bytes) -> None:
         self.secret = secret
@@ -128,55 +128,57 @@ class WorkerKey:
 
     @property
     def fingerprint(self) -> str:
-        """The public name of the cluster: 16 hexadecimal digits."""
+        """The cluster's public identifier: 16 hex digits."""
         return hashlib.sha256(self.scheduler_certificate).hexdigest()[:16]
 
     @property
     def text(self) -> str:
-        """The key as text. Secret."""
+        """The serialized key. Keep it secret."""
         return _WORKER_PREFIX + base64_text(self.secret + self.scheduler_certificate)
 
 
 class SchedulerKey:
-    """The cluster secret. With it, a machine can be a scheduler or a worker."""
+    """The cluster secret, which lets a machine act as a scheduler or a worker."""
 
     def __init__(self, secret: bytes) -> None:
         self.secret = secret
 
     @classmethod
     def generate(cls) -> SchedulerKey:
-        """The key of a new cluster."""
+        """Generate a key for a new cluster."""
         return cls(secrets.token_bytes(SECRET_BYTES))
 
     @property
     def authority(self) -> Authority:
-        """The authority that signs the certificates of schedulers."""
+        """The CA that signs scheduler certificates."""
         return Authority(_derive(self.secret, b"scheduler authority"), "scheduler")
 
     @property
     def worker_key(self) -> WorkerKey:
-        """The key for machines that are only workers."""
+        """The derived key for worker-only machines."""
         certificate = self.authority.certificate.public_bytes(Encoding.DER)
         return WorkerKey(_derive(self.secret, b"worker secret"), certificate)
 
     @property
     def signing_secret(self) -> bytes:
-        """The secret with which schedulers sign terms and attempts, and derive some task ids (scheduler/signing.py).
-        Workers do not have this secret."""
+        """The secret that schedulers use to sign terms and attempts and to derive some task IDs.
+
+        Workers do not have it. See scheduler/signing.py.
+        """
         return _derive(self.secret, b"term seal")
 
     @property
     def fingerprint(self) -> str:
-        """The public name of the cluster: 16 hexadecimal digits."""
+        """The cluster's public identifier: 16 hex digits."""
         return self.worker_key.fingerprint
 
     @property
     def text(self) -> str:
-        """The key as text. Secret."""
+        """The serialized key. Keep it secret."""
         return _SCHEDULER_PREFIX + base64_text(self.secret)
 
     def save(self, path: Path, force: bool = False) -> None:
-        """Write the key file. Raises ConfigError if it contains another key, unless `force`."""
+        """Write the key file. Raises ConfigError if it holds a different key, unless `force` is set."""
         save_private(path, self.text, force)
 
 
@@ -212,17 +214,17 @@ def _check_secret(secret: bytes) -> None:
 
 
 def base64_text(raw: bytes) -> str:
-    """Encode bytes as in the text of a key."""
+    """Encode bytes as unpadded URL-safe base64."""
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
 
 
 def parse_base64(text: str) -> bytes:
-    """Decode the result of base64_text. Raises ValueError."""
+    """Decode unpadded URL-safe base64. Raises ValueError."""
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
 class Credentials:
-    """The TLS contexts and the certificate of one node, for the whole life of its process."""
+    """A node's certificate and TLS contexts, valid for the lifetime of the process."""
 
     def __init__(self, key: Key, node: NodeInfo) -> None:
         """Issue this node's certificate, and build a client context and, for a scheduler, a server context."""
@@ -235,8 +237,8 @@ class Credentials:
         worker_key = key.worker_key if isinstance(key, SchedulerKey) else key
         worker_authority = Authority(_derive(worker_key.secret, b"worker authority"), "worker")
         trusted = worker_key.scheduler_certificate
-        # A worker that has the scheduler key proves this with its certificate. Its statements about users are then
-        # trusted like a scheduler's.
+        # A worker that holds the scheduler key proves it with its certificate, and is then trusted like a scheduler to
+        # identify users.
         pem = (key.authority if isinstance(key, SchedulerKey) else worker_authority).issue(uri)
         if "scheduler" in node.roles:
             # Workers never listen, and schedulers connect only to schedulers. So worker certificates are valid only on
@@ -249,11 +251,10 @@ class Credentials:
         self.client = _context(ssl.PROTOCOL_TLS_CLIENT, pem, [trusted])
 
     def identify(self, peer_certificate: bytes | None) -> tuple[int, tuple[Role, ...], Role]:
-        """The node id and roles of a peer, and which key it has. OpenSSL has already verified the certificate (DER)
-        against our authorities.
+        """Return a peer's node ID, roles and key type from its DER certificate, which OpenSSL has already verified.
 
-        The issuer's name can be trusted, because the chain was built by this name and checked with the key of that
-        authority. Raises Refused.
+        The issuer name is trustworthy because OpenSSL built the chain from that name and verified it with that CA's
+        key. Raises Refused.
         """
         if peer_certificate is None:
             raise Refused("presents no certificate")
@@ -280,12 +281,12 @@ def _context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLCont
     """Build a context for mutual TLS 1.3 that presents the certificate in `pem` and trusts only `authorities`."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Nodes are identified by the id in their certificate, not by addresses.
+    context.check_hostname = False  # Nodes are identified by the ID in their certificate, not by address.
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     for authority in authorities:
         context.load_verify_locations(cadata=authority)
-    # The loader only takes a path. A file in memory keeps the private key off every disk.
+    # load_cert_chain only accepts a path. A memfd keeps the private key off the disk.
     descriptor = linux.memfd_create("certificate")
     try:
         os.write(descriptor, pem)

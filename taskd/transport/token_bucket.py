@@ -1,10 +1,10 @@
-"""A token bucket, for limits on rates. Pure: the monotonic time is passed as `now`, in seconds."""
+"""A token bucket for rate limiting. Pure: callers pass the monotonic time in seconds as `now`."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Holds at most `burst` tokens. It is full at first, and gains `rate` tokens per second."""
+    """Holds up to `burst` tokens. Starts full and refills at `rate` tokens per second."""
 
     __slots__ = ("_burst", "_rate", "_refilled_at", "_tokens")
 
@@ -15,7 +15,7 @@ class TokenBucket:
         self._refilled_at = now
 
     def has_token(self, now: float) -> bool:
-        """Add the tokens gained since the last call, and return whether one is available."""
+        """Refill the bucket and return whether a token is available."""
         self._tokens = min(self._burst, self._tokens + (now - self._refilled_at) * self._rate)
         self._refilled_at = now
         return self._tokens >= 1.0
@@ -28,5 +28,5 @@ class TokenBucket:
         return True
 
     def put_back(self) -> None:
-        """Return a token."""
+        """Return a previously taken token to the bucket."""
         self._tokens = min(self._burst, self._tokens + 1.0)
