@@ -1,1 +1,1 @@
-"""The shell: the only package that connects the core to the disk, the network, tasks and clients."""
+"""The I/O shell: the only package that connects the core to the disk, the network, tasks and clients."""

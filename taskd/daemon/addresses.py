@@ -1,7 +1,7 @@
-"""Saves the addresses of other nodes across a restart.
+"""Persists the addresses of other nodes across restarts.
 
-Handshakes from known addresses are limited separately, so a flood of unknown clients cannot lock workers out. And
-schedulers with a known address are found without mDNS.
+Handshakes from known addresses are rate-limited separately, so a flood of unknown clients cannot lock workers out.
+Saved addresses also let a node find schedulers without mDNS.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from taskd.transport.connection import monotonic
 from taskd.transport.mesh import Mesh
 from taskd.util.system.private_files import read_private, save_private
 
-SAVE_EVERY_S = 30.0  # If this process is killed, it forgets the nodes that connected after the last save.
+SAVE_EVERY_S = 30.0  # If the process is killed, nodes that connected since the last save are not persisted.
 
 
 class _Kept(Struct):
-    """The content of the file."""
+    """The contents of the address file."""
 
-    hosts: dict[str, float] = {}  # addresses of known nodes, and when a node was last there, UTC
-    schedulers: dict[int, str] = {}  # the address at which each scheduler was reached, by node id
+    hosts: dict[str, float] = {}  # known host -> UTC time when a node was last seen there
+    schedulers: dict[int, str] = {}  # node ID -> address at which the scheduler was reached
 
 
 _decode = msgspec.json.Decoder(_Kept).decode
 
 
 class Addresses:
-    """Loads and saves what the mesh knows."""
+    """Loads and saves the mesh's known addresses."""
 
     def __init__(self, path: Path, mesh: Mesh) -> None:
         self._path = path
@@ -41,8 +41,10 @@ class Addresses:
         self._saved = b""
 
     def load(self) -> None:
-        """Give the mesh the addresses of an earlier process, before it starts. Never raises: without them, all nodes
-        are unknown at first."""
+        """Load the saved addresses into the mesh before it starts.
+
+        Never raises: if the file is unreadable, all nodes start out unknown.
+        """
         try:
             text = read_private(self._path)
             kept = _decode(text) if text is not None else _Kept()
@@ -58,7 +60,7 @@ class Addresses:
             self._mesh.address_book.on_reached(node_id, "", address, now)
 
     async def keep_saving(self) -> None:
-        """Save the addresses from time to time, until cancelled, and then once more."""
+        """Save the addresses periodically, and one last time on cancellation."""
         try:
             while True:
                 await asyncio.sleep(SAVE_EVERY_S)
@@ -68,7 +70,7 @@ class Addresses:
             self._save(self._refresh_and_encode())
 
     def _refresh_and_encode(self) -> bytes:
-        """Mark the connected peers as seen now, and return all known addresses as the JSON of the file."""
+        """Mark the connected peers as just seen, and return all known addresses as JSON."""
         now = monotonic()
         now_utc = time.time()
         mesh = self._mesh

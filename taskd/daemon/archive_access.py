@@ -1,4 +1,4 @@
-"""Opens the archives of this node, and lets the file process download those that are missing."""
+"""Opens this node's archives, downloading missing ones through the file server."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from taskd.fileserver.blob_store import ArchiveStore
 from taskd.schema.cluster import FileStore
 
 RETRY_S = 1.0
-DOWNLOAD_RETRY_S = 20.0  # A download that fails is repeated for this time, which is enough for a change of leaders.
-COUNT_S = 1.0  # Interval between two looks at the size of a download.
+DOWNLOAD_RETRY_S = 20.0  # How long a failing download is retried. Long enough for a leader failover.
+COUNT_S = 1.0
 DOWNLOADS_MAX = 3
 
 OnBytes = Callable[[int], None]
 
 
 class ArchiveAccess:
-    """The file store of a scheduler, or the cache of a node that is only a worker."""
+    """Access to a scheduler's file store, or to the cache of a worker-only node."""
 
     def __init__(self, process: FileProcessMonitor) -> None:
         self.wait_for_room: Callable[[int], Awaitable[None]] | None = None  # on a worker: see Evictor
@@ -40,64 +40,64 @@ class ArchiveAccess:
 
     @property
     def store(self) -> ArchiveStore:
-        """The archives of this node, with the present settings."""
+        """This node's archive store, with the current settings."""
         return ArchiveStore(self._process.directory, self._process.config)
 
     @property
     def is_cache(self) -> bool:
-        """Whether the archives here are only copies of those on the schedulers."""
+        """Whether the local archives are only a cache of those on the schedulers."""
         return "scheduler" not in self._process.node.roles
 
     def stored_bytes(self, name: str) -> int:
-        """The size of an archive on this node; 0 if it is not here."""
+        """Return the size of a local archive, or 0 if it is not stored here."""
         try:
             return self.store.path(name).stat().st_size
         except OSError:
             return 0
 
     async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
-        """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
+        """Open an archive, downloading it if necessary. The returned descriptor stays valid after a cache eviction.
 
-        `on_bytes` is called with the size of each part that has arrived or was verified. With `verifies`, a damaged
-        copy is removed and downloaded again. Raises OSError and TaskdError.
+        `on_bytes` is called with the size of each chunk received or verified. With `should_verify`, a corrupt local
+        archive is removed and downloaded again. Raises OSError and TaskdError.
         """
         store = self.store
         for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
                 await _count_arrivals(self._download(name), store, name, on_bytes)
-                verifies = False  # The file process has just verified the bytes as they arrived.
+                verifies = False  # The file server verified the download.
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
                 if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
                     return os.dup(file.fileno())
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
-        """Have the file process download an archive. Retry for DOWNLOAD_RETRY_S while its source is unavailable.
+        """Download an archive through the file server, retrying for DOWNLOAD_RETRY_S while its source is unavailable.
 
-        A full disk is not retried. A worker frees space before it raises that error, so that the next download fits.
+        DiskFull is not retried. A worker frees space before raising it, so that the next download fits.
         """
         until = math.inf
         while (response := await self.try_download(name)).status >= 400:
             problem = error_of(response)
             if response.status == DiskFull.status and self.wait_for_room is not None:
                 await self.wait_for_room(read_error(response.body).error.details.get("free_bytes_needed", 0))
-            # The time for retries starts at the first failure.
+            # The retry period starts at the first failure.
             until = min(until, monotonic() + DOWNLOAD_RETRY_S)
             if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
             await asyncio.sleep(RETRY_S)
 
     async def try_download(self, name: str) -> ApiResponse:
-        """Ask for the first byte of an archive, so that the file process downloads it if it is missing."""
+        """Request the first byte of an archive, which makes the file server download it if it is missing."""
         return await self.ask("GET", name, Range="bytes=0-0")
 
     async def ask(self, method: str, name: str, **headers: str) -> ApiResponse:
-        """Send a request that has a short answer to the file process."""
+        """Send a request to the file server. Only for requests with a small response."""
         async with open_session(self._process.socket) as session:
             return await ask(session, method, name, **headers)
 
     async def usage(self) -> FileStore:
-        """What each owner has in the store. Raises Unavailable."""
+        """Return the store's usage per owner. Raises Unavailable."""
         response = await self.ask("GET", "")
         if response.status != HTTPStatus.OK:
             raise error_of(response)
@@ -107,9 +107,9 @@ class ArchiveAccess:
 async def _count_arrivals(
     download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
 ) -> None:
-    """Run a download, and call `on_bytes` every COUNT_S with the number of bytes that have arrived meanwhile.
+    """Run a download, calling `on_bytes` every PROGRESS_INTERVAL_S with the number of new bytes.
 
-    If the download starts over, the bytes that arrive for the second time are not counted.
+    If the download restarts, bytes are not counted twice.
     """
     counted_bytes = 0
     running = asyncio.create_task(download)

@@ -1,4 +1,4 @@
-"""Deletes archives from a worker's cache, and keeps a scheduler from deleting those that new tasks need.
+"""Deletes archives from a worker's cache, and prevents a scheduler from deleting archives that new tasks need.
 
 archive_retention.py decides which archives a scheduler deletes.
 """
@@ -31,16 +31,16 @@ from taskd.fileserver.old_replication import LOOKUP_NAME, LOOKUP_NAMES_MAX, Arch
 from taskd.fileserver.replication import CLEANED_HEADER
 
 PURGE_S = 600.0
-MISSING_NAMED_MAX = 10_000  # Archives in one error. Clients read 1 MiB of it, and learn of the others next time.
-RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
-COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
-COUNTING_S_MAX = 20.0  # A silent standby delays each of these requests, and a client waits 30 s for its submission.
-COUNTING_MAX = 24  # Submissions that make such requests at the same time.
+MISSING_NAMED_MAX = 10_000  # Per error. Clients read only 1 MiB of it, and get the rest on their next try.
+RENEWALS_AT_ONCE = 100  # Archives renewed per event loop iteration.
+COUNTS_AT_ONCE = 4  # Concurrent requests per submission. The file server limits our connections.
+COUNTING_S_MAX = 20.0  # An unresponsive standby delays each request, and clients time out after 30 s.
+COUNTING_MAX = 24  # Submissions that replicate archives concurrently.
 OWNER_COUNTING_MAX = 8
 
 
 class ArchiveDeletion:
-    """Coordinates the deletion of archives with the submissions that name them."""
+    """Coordinates archive deletion with the submissions that reference the archives."""
 
     def __init__(self, process: FileProcessMonitor, access: ArchiveAccess) -> None:
         self._process = process
@@ -53,10 +53,9 @@ class ArchiveDeletion:
     # -- Protecting archives -------------------------------------------------------------------------------------------
 
     async def keep_for(self, tasks: Iterable[NewTask]) -> bool:
-        """Protect the archives of new tasks from deletion, and return whether all of them are on a second scheduler.
+        """Protect the archives of new tasks from deletion, and return whether all are replicated to a second scheduler.
 
-        Archives that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing, DiskFull and
-        Unavailable.
+        Missing archives are fetched from the other schedulers. Raises FilesMissing, DiskFull and Unavailable.
         """
         specs = [task.spec for task in tasks if task.spec.files is not None]
         names = {name for spec in specs for name in sent_archives(spec)}
@@ -80,12 +79,12 @@ class ArchiveDeletion:
         return has_copies
 
     async def _have_copies(self, names: set[str], owner: str) -> bool:
-        """Copy these archives to all connected schedulers. Returns whether each has at least two copies."""
+        """Replicate archives to all connected schedulers, and return whether each has at least two replicas."""
         waiting = set(names)
         copied = set()
 
         async def ask_for_some(session: aiohttp.ClientSession) -> None:
-            """Have the file process replicate archives until none is waiting. Several of these loops run at once."""
+            """Replicate archives until none is pending. Several of these loops run concurrently."""
             while waiting:
                 name = waiting.pop()
                 response = await ask(session, "POST", name)
@@ -100,9 +99,9 @@ class ArchiveDeletion:
         return copied == names
 
     async def absent(self, names: set[str], *, keeps: bool = False) -> AbsentArchives:
-        """Find out which of these archives are missing here and on all other schedulers that answer.
+        """Return the archives that are missing both here and on every other responsive scheduler.
 
-        With `keeps`, the archives that exist are protected from deletion for at least an hour. Raises DiskFull,
+        With `should_protect`, existing archives are protected from deletion for at least an hour. Raises DiskFull,
         Unavailable.
         """
         valid = set(filter(NAME.fullmatch, names))  # Names come from workers. An invalid one counts as missing.
@@ -118,7 +117,7 @@ class ArchiveDeletion:
         return absent | dict.fromkeys(names - valid)
 
     async def _absent_elsewhere(self, names: list[str], *, keeps: bool) -> AbsentArchives:
-        """Ask the other schedulers, through the file process, and return the archives that none of them has."""
+        """Query the other schedulers through the file server, and return the archives that none of them has."""
         absent: AbsentArchives = {}
         async with open_session(self._process.socket) as session:
             for start in range(0, len(names), LOOKUP_NAMES_MAX):
@@ -132,14 +131,16 @@ class ArchiveDeletion:
     # -- Deleting archives ---------------------------------------------------------------------------------------------
 
     def remove_cached(self, names: Iterable[str]) -> None:
-        """Delete these archives from the worker's cache. Blocks. Raises OSError."""
+        """Delete archives from the worker's cache. Blocking. Raises OSError."""
         assert self._access.is_cache
         for path in map(self._access.store.path, names):
             path.unlink(missing_ok=True)
 
     async def keep_pruning_cache(self) -> None:
-        """On a node that is only a worker, delete the archives that no task has used for `finished_age_max`. A task
-        that needs one downloads it again. Runs until cancelled."""
+        """Delete cached archives that have been unused for `finished_age_max`, until canceled.
+
+        For worker-only nodes. A task that needs a deleted archive downloads it again.
+        """
         while True:
             await asyncio.sleep(PURGE_S)
             archives = self._access.store
@@ -150,15 +151,15 @@ class ArchiveDeletion:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     async def watch_old_archives(self) -> None:
-        """Start the file process if the store has old results, because that process evicts them when space is short."""
+        """Start the file server if the store has evictable archives, so that it can evict them when space is low."""
         with contextlib.suppress(OSError):
             version = await asyncio.to_thread(self._access.store.old_version)
             if version and not self._process.is_running:
-                # Any request starts the process.
+                # Any request starts the file server.
                 await self._access.ask("GET", "")
 
     async def announce_clean(self, name: str) -> None:
-        """Tell the file process and the standbys that an archive was cleaned here. Raises Unavailable."""
+        """Notify the file server and the standbys that `taskd clean` deleted an archive here. Raises Unavailable."""
         response = await self._access.ask("DELETE", name, **{CLEANED_HEADER: "1"})
         if response.status != HTTPStatus.OK:
             raise error_of(response)

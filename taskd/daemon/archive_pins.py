@@ -1,7 +1,7 @@
-"""Keeps a deletion from removing the archives of a task that is being submitted at the same moment.
+"""Prevents a race between deleting an archive and submitting a task that needs it.
 
-A deletion reads the database to see which archives are needed, and misses rows that are written afterwards. So a
-submission *pins* its archives, and a deletion *watches* the pins.
+A deletion reads the database to see which archives are needed, so it misses rows written afterwards. Submissions
+therefore pin their archives, and deletions watch the pins.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 
 class ArchivePins:
-    """The submissions and the deletions that are in progress."""
+    """Tracks the submissions and deletions in progress."""
 
     def __init__(self) -> None:
         self._pinned: dict[object, set[str]] = {}
@@ -19,7 +19,7 @@ class ArchivePins:
 
     @contextmanager
     def pin(self, names: set[str]) -> Iterator[None]:
-        """Protect these archives during the block, and from all deletions that overlap with it."""
+        """Protect archives from every deletion that overlaps with the `with` block."""
         for seen in self._watches.values():
             seen.update(names)
         with _registered(self._pinned, names):

@@ -1,12 +1,11 @@
-"""Decides by a scheduler's own database what becomes of the archives in its file store.
+"""Applies the retention policy to a scheduler's file store, based on its local database.
 
-An archive is safe while a schedule names it, or a task that is unfinished, younger than `finished_age_max`, or held by
-such a task. Afterwards sent files are deleted. Results and last states become old: they stay with their task, unless
-the file process needs their room (fileserver/eviction.py).
+An archive is safe while it is referenced by a schedule, or by a task that is unfinished, younger than
+`finished_age_max`, or held by such a task. After that, sent files are deleted. Results and final snapshots become
+evictable: they stay with their task unless the file server needs the space (fileserver/eviction.py).
 
-A task *names* an archive if its row refers to it. An archive is *expired* if it was not used for `finished_age_max`,
-and *released* if its deletion was requested. To *purge* is to delete periodically; to *clean* is to delete for `taskd
-clean`.
+An archive is expired if it has been unused for `finished_age_max`, and released if its deletion was requested. "Purge"
+is the periodic deletion; "clean" is deletion by `taskd clean`.
 """
 
 from __future__ import annotations
@@ -31,28 +30,28 @@ from taskd.protocol.messages import TaskRow
 from taskd.scheduler.disk.ages import stored_old_commits
 from taskd.store.base import UNFINISHED, Query, Store
 
-COPIES_S = 30.0  # Interval between two searches for old copies of checkpoints.
-PURGE_S = 600.0  # Interval between two purges.
-REVIEW_S = 86_400.0  # Interval between two purges that also look at the old archives.
+COPIES_S = 30.0  # Interval between scans for superseded snapshots.
+PURGE_S = 600.0  # Interval between purges.
+REVIEW_S = 86_400.0  # Interval between purges that also review the evictable archives.
 PAUSE_S_MIN = 1.0  # The intervals shrink to a tenth of a short `finished_age_max`, but not below this.
-TIME_SHARE = 0.05  # In a large database the intervals grow, so that the searches take at most this part of the time.
-IDLE_S = 300.0  # Archives that were used more recently are not cleaned: their task or result may not be written yet.
+TIME_SHARE = 0.05  # Intervals grow with the database so that scans take at most this fraction of the time.
+IDLE_S = 300.0  # More recently used archives are not cleaned, because their task or result may not be written yet.
 
 
 @dataclass
 class _Claims:
-    """Archives, sorted by what the tasks in the database need of them.
+    """Archives classified by what the tasks in the database need from them.
 
-    `safe` archives stay, `old` ones stay until their space is needed, and `outlived` ones can go. If an archive is in
-    several groups, the first counts.
+    `safe` archives are kept, `evictable` ones are kept until their space is needed, and `deletable` ones can be
+    deleted. If an archive is in several groups, the first one wins.
     """
 
     safe: set[str] = field(default_factory=set)
-    old: dict[str, tuple[OldKind, float]] = field(default_factory=dict)  # with the last end of a task that names it
-    outlived: set[str] = field(default_factory=set)  # the sent files and the older copies of old tasks
+    old: dict[str, tuple[OldKind, float]] = field(default_factory=dict)  # with the latest task finish time
+    outlived: set[str] = field(default_factory=set)  # sent files and superseded snapshots of expired tasks
 
     def add_old_task(self, row: TaskRow, names: set[str]) -> None:
-        """Record the archives of an old task. Its results and its last state become old; the rest can go."""
+        """Classify an expired task's archives: its results and final snapshot are evictable, the rest deletable."""
         results = made_archives(row) & names
         for name in _lasting_archives(row) & names:
             kind, ended_utc = self.old.get(name, ("states", 0.0))
@@ -61,20 +60,20 @@ class _Claims:
 
 
 class ArchiveRetention:
-    """For one scheduler. Methods raise OSError, StoreError, Unavailable and Overloaded."""
+    """Enforces archive retention on one scheduler. Methods raise OSError, StoreError, Unavailable and Overloaded."""
 
     def __init__(self, files: Files, store: Store, metadata: MetadataRows) -> None:
         self._files = files
         self._store = store
         self._metadata = metadata
-        self._reviewed_with = files.process.config  # A longer `finished_age_max` makes old archives safe again.
-        self._reviewed_at = -inf  # monotonic, like the next one
-        self._unnamed_since: dict[str, float] = {}  # for each archive that no task named when it was last judged
+        self._reviewed_with = files.process.config  # Increasing `finished_age_max` makes evictable archives safe again.
+        self._reviewed_at = -inf
+        self._unnamed_since: dict[str, float] = {}  # archives that were unreferenced when last checked
 
     async def run(self, is_state_lost: Callable[[], bool]) -> None:
-        """Purge archives and prune copies of checkpoints, each at its own interval, until cancelled.
+        """Purge archives and prune snapshots, each at its own interval, until canceled.
 
-        Nothing is deleted while the database has lost its content, because the tasks may come back.
+        Nothing is deleted while the database's state is lost, because the tasks may be recovered.
         """
         await self._files.deletion.watch_old_archives()
         old_copies = OldCopies(self._files.deletion.lock)
@@ -96,37 +95,35 @@ class ArchiveRetention:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     def _pause_s(self, usual_s: float, began_at: float) -> float:
-        """How long to wait before repeating a search that began at `began_at` and has just ended.
+        """Return how long to wait before repeating a scan that began at `started_at` and just finished.
 
-        This is `usual_s`, but less if `finished_age_max` is short, and more if the search was slow.
+        The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
         """
         age_max_s = self._files.process.config.scheduler.finished_age_max or inf
         return max(PAUSE_S_MIN, min(usual_s, age_max_s / 10), (monotonic() - began_at) / TIME_SHARE)
 
     async def _age_test(self) -> Callable[[TaskRow], bool]:
-        """Return a function that tests whether a task ended more than `finished_age_max` ago.
+        """Return a predicate that tests whether a task finished more than `finished_age_max` ago.
 
-        The clock may be wrong. So the commit that ended the task must also be that old by a second measure: the seconds
-        for which leaders have been running since then.
+        The wall clock may be wrong, so the commit that finished the task must also be that old in leader uptime.
         """
         archives = self._files.access.store
         loaded = await self._store.load()  # With a shared database, a standby has no commit ages in memory.
         old_commits = stored_old_commits(loaded, self._files.process.config.scheduler.finished_age_max)
 
         def is_old(row: TaskRow) -> bool:
-            """Whether the task ended over `finished_age_max` ago, both by the clock and by the age of its commit."""
             if not row.finished_s or not archives.is_expired(row.finished_s):
                 return False
             return old_commits.covers(decode_record(row.record).decided or row.commit_id)
 
         return is_old
 
-    # -- By age --------------------------------------------------------------------------------------------------------
+    # -- Periodic purge ------------------------------------------------------------------------------------------------
 
     async def purge(self) -> None:
-        """Decide for each expired archive whether it stays, becomes old, or is deleted, and carry that out.
+        """Keep, mark as evictable, or delete each expired archive.
 
-        Archives that are already old are reviewed once a day, and when the settings have changed.
+        Archives that are already evictable are reviewed once a day and after a settings change.
         """
         archives = self._files.access.store
         for name in await names_of_schedules(self._metadata):
@@ -147,10 +144,10 @@ class ArchiveRetention:
         await self._files.deletion.watch_old_archives()
 
     async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
-        """Keep, retire or delete each of these archives, depending on the tasks that name it.
+        """Keep, mark as evictable, or delete each archive, depending on the tasks that reference it.
 
-        `expired` has the times of last use. An archive that no task names is deleted only after an hour of this
-        process's running time, because the clock may be wrong, and the task of a new archive may not have arrived yet.
+        `expired` maps names to last-use times. An unreferenced archive is deleted only after an hour of process uptime,
+        because the clock may be wrong and a new archive's task may not have arrived yet.
         """
         with self._files.deletion.pins.watch() as pinned:
             claims = await self._claims_on(names)
@@ -170,7 +167,7 @@ class ArchiveRetention:
                 await asyncio.sleep(0)
 
     async def _claims_on(self, names: set[str]) -> _Claims:
-        """Search all tasks for these archives, and sort the archives by whether a task still needs them."""
+        """Scan all tasks for references to these archives, and classify the archives by whether they are needed."""
         is_old = await self._age_test()
         held = HeldTasks(self._store)
         await held.add_sources()
@@ -188,7 +185,7 @@ class ArchiveRetention:
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
         """Delete the released archives that no task needs, and renew the others.
 
-        A task needs an archive that it names if the task is unfinished, or has ended since the archive was cleaned.
+        A task needs an archive that it references if the task is unfinished or finished after the archive was cleaned.
         """
         cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_utc(name) for name in names})
         first_utc = min(filter(None, cleaned.values()), default=None)
@@ -202,18 +199,18 @@ class ArchiveRetention:
                     await asyncio.to_thread(archives.purge, name)
                 elif cleaned[name] is None:
                     await asyncio.to_thread(archives.extend, name)
-                else:  # The other schedulers fetch only what was used after its deletion.
+                else:  # Other schedulers fetch only archives that were used after their deletion.
                     await asyncio.to_thread(archives.renew, name)
 
-    # -- By hand -------------------------------------------------------------------------------------------------------
+    # -- taskd clean ---------------------------------------------------------------------------------------------------
 
     async def clean(self, order: CleanOrder) -> CleanedArchives:
-        """Delete the archives that `taskd clean` asks for, here and on the connected standbys.
+        """Delete the archives requested by `taskd clean`, here and on the connected standbys.
 
-        An archive stays if another task or a schedule needs it, if another user has sent it, or if it was just used.
+        An archive is kept if another task or a schedule needs it, another user sent it, or it was used recently.
         """
         archives = self._files.access.store
-        # An archive that was used after the end of its task may belong to a task whose row is still to come.
+        # An archive used after its task finished may belong to a task whose row has not been written yet.
         used_before_utc = await asyncio.to_thread(_candidates, order, archives)
         deleted_bytes = 0
         staying = set(used_before_utc)
@@ -249,7 +246,7 @@ class ArchiveRetention:
 
 
 def _keeps_released(row: TaskRow, cleaned_utc: float | None) -> bool:
-    """Whether a task keeps a released archive that it names. `cleaned_utc` is None if the archive was not cleaned."""
+    """Whether a task needs a released archive that it references. `cleaned_utc` is None if it was not cleaned."""
     if not row.finished_s:
         return True
     if not cleaned_utc:
@@ -258,20 +255,20 @@ def _keeps_released(row: TaskRow, cleaned_utc: float | None) -> bool:
 
 
 def _lasting_archives(row: TaskRow) -> set[str]:
-    """The archives that a task still keeps when it is old."""
+    """Return the archives that an expired task still retains: its results and its newest snapshot."""
     return made_archives(row) | archives_of_task(row).of_newest
 
 
 def _candidates(order: CleanOrder, archives: ArchiveStore) -> dict[str, float]:
-    """Map each archive that `taskd clean` may delete to a UTC time. If it was used after that time, it stays.
+    """Map each archive that `taskd clean` may delete to a UTC cutoff. An archive used after its cutoff is kept.
 
-    The time is the end of its last task, but at most IDLE_S ago. Blocks.
+    The cutoff is when its last task finished, but no earlier than IDLE_S ago. Blocking.
     """
-    # All uploads of the idle owners are candidates, even those without a task, and so without an end time.
+    # All uploads of idle owners are candidates, even those that have no task and thus no finish time.
     ended = dict.fromkeys(archives.sent_by(order.idle_owners), 0.0) if order.idle_owners else {}
     ended |= order.archives
     idle_since_utc = time.time() - IDLE_S
     for name, deletion in archives.absent(ended).items():
-        if deletion is None or deletion.reason != "evicted":  # What we have evicted may still be on a standby.
+        if deletion is None or deletion.reason != "evicted":  # An evicted archive may still be on a standby.
             del ended[name]
     return {name: max(ended_utc, idle_since_utc) for name, ended_utc in ended.items()}

@@ -1,10 +1,9 @@
-"""Writes audit.log: a line of JSON for each request that changes something or downloads a backup, whether it succeeded
-or not. Forged results of workers are recorded too.
+"""Writes audit.log: one JSON line per mutating request or backup download, successful or not.
 
-The file is only appended to. The lines also go to the log, except plain submissions, of which there may be thousands
-per second. They record who did what to which tasks, and when. They contain no params, commands, environments or other
-bodies. The kernel has the line before the answer is sent, but there is no fsync for each line, so the last second may
-be missing after a crash of the machine.
+Forged worker results are recorded too. The file is append-only. Records also go to the log, except ordinary
+submissions, which can number thousands per second. A record shows who did what to which tasks and when, and never
+contains params, commands, environments or other request bodies. Each line is written before the response is sent but is
+not fsynced, so a machine crash may lose the last second.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class AuditRecord(Struct, frozen=True, omit_defaults=True):
-    """One line. `source`: the process that asked at this node's socket, or the node that relayed the request."""
+    """One line of the audit log. `source` is the local process that sent the request, or the node that relayed it."""
 
     at: str
     user: str
@@ -44,8 +43,7 @@ class AuditRecord(Struct, frozen=True, omit_defaults=True):
 
 
 class AuditLog:
-    """Writes to the file `path`. At `bytes_max`, the file is renamed to `path`.1 and replaces an older one. If
-    `bytes_max` is 0, no file is written."""
+    """Appends records to `path`, rotating it to `path`.1 at `bytes_max`. A `bytes_max` of 0 disables the file."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         """Raises OSError."""
@@ -64,7 +62,7 @@ class AuditLog:
         self._size_bytes = os.fstat(self._fd).st_size
 
     def record(self, request: ApiRequest, response: ApiResponse, now_utc: float) -> None:
-        """Log an answered request, and append it to the audit file. Never raises: errors of the file are logged."""
+        """Log a completed request and append it to the audit file. Never raises: file errors are logged."""
         at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         if "url" in query:
@@ -91,7 +89,9 @@ class AuditLog:
             self._write(record)
 
     def record_forgery(self, effect: Forged) -> None:
-        """Record that a worker has reported attempts that it never got. At most one line a minute for each worker."""
+        """Record that a worker reported attempts that it was never assigned. Limited to one line a minute per
+        worker.
+        """
         self._forgery_log.log_throttled(
             str(effect.node_id),
             time.monotonic(),
@@ -104,7 +104,7 @@ class AuditLog:
         )
 
     def _note_forged(self, level: str, event: str, **fields: object) -> None:
-        """Write a forgery that has passed the rate limit of `record_forgery` to the log and to the audit file."""
+        """Write a forgery that passed the rate limit in `record_forgery` to the log and the audit file."""
         log(level, event, **fields)
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         did = f"{event}: {fields['fence']}"

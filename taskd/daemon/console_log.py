@@ -1,6 +1,6 @@
-"""The log of `taskd start` for a person at a terminal: who leads, what to type next, and errors.
+"""Human-friendly terminal output for `taskd start`: the current leader, suggested commands, and errors.
 
-Services, files and pipes get the whole log instead (logs.py), and so does a terminal with --log-level debug.
+Services, files and pipes get the full log instead (logs.py), as does a terminal with --log-level debug.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FILES = "waiting for the files of tasks ({tasks}). Press Ctrl-C again to discard
 
 
 class ConsoleFormatter(logging.Formatter):
-    """Turns events into sentences. Information without a sentence is left out. Warnings and errors are always shown."""
+    """Formats log events for humans. Info events without a template are hidden; warnings and errors are shown."""
 
     def __init__(self, name: str, cluster: str) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class ConsoleFormatter(logging.Formatter):
         }
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether a person should see this record."""
+        """Whether to show this record on the console."""
         return record.levelno > logging.INFO or record.getMessage() in self._sentences
 
     def format(self, record: logging.LogRecord) -> str:
@@ -72,7 +72,7 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def greet(handler: logging.StreamHandler[IO[str]], level: str, format: str, name: str, cluster: str) -> None:
-    """Switch the handler to ConsoleFormatter, if it writes to a terminal and the whole log was not requested."""
+    """Switch the handler to ConsoleFormatter if it writes to a terminal and the full log was not requested."""
     if format == "auto" and level != "debug" and handler.stream.isatty():
         formatter = ConsoleFormatter(name, cluster)
         handler.setFormatter(formatter)

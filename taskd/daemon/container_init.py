@@ -1,4 +1,4 @@
-"""The duties of process 1 in a container: it adopts all orphans, and must collect them when they end."""
+"""A minimal init for containers, where PID 1 adopts all orphans and must reap them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ PASSED_ON = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQ
 
 
 def fork_below_init() -> None:
-    """Return in a child process. Process 1 stays behind, passes signals on, and exits as the child does.
+    """Fork and return in the child. The parent stays PID 1, forwards signals, and exits with the child's status.
 
-    The daemon cannot collect orphans itself, because its event loop waits for children of its own.
+    The daemon cannot reap orphans itself, because its event loop waits for its own children.
     """
     awaited = {*PASSED_ON, signal.SIGCHLD}
     before = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
@@ -24,7 +24,7 @@ def fork_below_init() -> None:
 
 
 def _serve_as_init(daemon_pid: int, awaited: set[signal.Signals]) -> NoReturn:
-    """Forward signals to the daemon and reap children. When the daemon has ended, exit with its status."""
+    """Forward signals to the daemon and reap children. When the daemon exits, exit with its status."""
     while True:
         event = signal.sigwaitinfo(awaited)
         is_from_terminal = event.si_code > 0  # The kernel sends Ctrl-C to the daemon too.
@@ -34,10 +34,10 @@ def _serve_as_init(daemon_pid: int, awaited: set[signal.Signals]) -> NoReturn:
 
 
 def _reap_children(daemon_pid: int) -> None:
-    """Reap all children that have ended. If the daemon is among them, exit with its status."""
+    """Reap all exited children. If the daemon is among them, exit with its status."""
     while True:
         pid, wait_status = os.waitpid(-1, os.WNOHANG)
-        if pid == 0:  # No further child has ended.
+        if pid == 0:  # No more exited children.
             return
         if pid == daemon_pid:
             os._exit(exit_code_of_status(os.waitstatus_to_exitcode(wait_status)))

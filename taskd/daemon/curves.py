@@ -1,4 +1,4 @@
-"""Starts and asks the process that reads curves from output (curves/process.py)."""
+"""Starts and queries the subprocess that extracts curves from task output (curves/process.py)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _decode_query = msgspec.msgpack.Decoder(SeriesQuery).decode
 
 
 class CurveProcess:
-    """The reading process of one daemon. Methods return the msgpack of StreamSeries, and raise Unavailable.
+    """Client for a daemon's curve reader subprocess. Methods return msgpack StreamSeries and raise Unavailable.
 
     Args:
         output: None if this node is not a worker.
@@ -35,11 +35,11 @@ class CurveProcess:
         self._lock = asyncio.Lock()
         self._process: Process | None = None
         self._received = bytearray()
-        self._answer_due_at: float | None = None  # the time limit for the answer that the process owes
+        self._answer_due_at: float | None = None  # set while a response is outstanding
 
     async def answer(self, request: ApiRequest) -> ApiResponse:
-        """Answer the SeriesQuery of a leader. Raises Forbidden."""
-        if request.origin != "scheduler":  # The leader has checked who may see the output.
+        """Handle a SeriesQuery from the leader. Raises Forbidden."""
+        if request.origin != "scheduler":  # The leader already authorized the caller.
             raise Forbidden("only a scheduler may ask for the curves of tasks")
         body = await self.read_attempt(_decode_query(request.body))
         return ApiResponse(content_type="application/octet-stream", body=body)
@@ -51,10 +51,10 @@ class CurveProcess:
         return await self.read(self._output.locate(query.task_id, query.attempt, query.stream), query.points_max)
 
     async def read(self, source: StoredStream | RecordedStream, points_max: int) -> bytes:
-        """Have the process read the curves from a stream of output. A failure is retried once, in a new process."""
+        """Read the curves from an output stream. On failure, retry once in a new subprocess."""
         question = framed(msgspec.msgpack.encode((source, points_max)))
         async with self._lock:
-            with contextlib.suppress(Unavailable):  # The process may have ended just now, because it was idle.
+            with contextlib.suppress(Unavailable):  # The subprocess may have just exited after idling.
                 return await self._ask(question)
             return await self._ask(question)
 
@@ -66,15 +66,15 @@ class CurveProcess:
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
-            with contextlib.suppress(TimeoutError):  # Its disk hangs.
+            with contextlib.suppress(TimeoutError):  # It is stuck on a hung disk.
                 await asyncio.wait_for(process.communicate(), CLOSE_S_MAX)
 
     async def _ask(self, question: bytes) -> bytes:
-        """Send a question and return its answer. Starts the process if necessary, and kills it if it fails."""
+        """Send a request and return its response. Start the subprocess if necessary, and kill it on failure."""
         try:
             process = self._process = self._process or await _start()
             if self._answer_due_at is not None:
-                await self._receive(process)  # Discard the answer to an earlier request that was cancelled.
+                await self._receive(process)  # Discard the response to an earlier, canceled request.
             assert process.stdin is not None
             if process.stdin.is_closing():
                 raise EOFError
@@ -86,7 +86,7 @@ class CurveProcess:
             raise Unavailable(f"the process that reads curves has failed: {error!r}") from None
 
     async def _receive(self, process: Process) -> bytes:
-        """Wait for the next answer of the process. Raises EOFError, TimeoutError."""
+        """Wait for the subprocess's next response. Raises EOFError, TimeoutError."""
         assert process.stdout is not None
         async with asyncio.timeout_at(self._answer_due_at):
             while not (frames := take_frames(self._received)):
@@ -103,5 +103,5 @@ async def _start() -> Process:
         stdin=PIPE,
         stdout=PIPE,
         env=subprograms.environment(os.environ),
-        start_new_session=True,  # The daemon handles a Ctrl-C at the terminal.
+        start_new_session=True,  # The daemon handles Ctrl-C.
     )

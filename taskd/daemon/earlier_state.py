@@ -1,10 +1,10 @@
-"""Keeps a user's daemon from starting empty while its state is in another directory.
+"""Prevents a user's daemon from starting empty when its state is in another directory.
 
-A user's state is in ~/.local/state/taskd/HOSTNAME. It is left behind when the machine gets another name. The daemon
-never moves it: with a shared home directory it may be another machine's.
+A user's state is in ~/.local/state/taskd/HOSTNAME, so it is left behind when the machine is renamed. The daemon never
+moves it, because with a shared home directory it may belong to another machine.
 
-The machine id cannot settle that, and cannot name the directory either: cloned machines share their id, and containers
-have none.
+The machine ID can neither resolve that ambiguity nor serve as the directory name: cloned machines share their ID, and
+containers have none.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ _ROLES: tuple[Role, ...] = get_args(Role)
 def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
     """Refuse to start with an empty `path` if a sibling directory may hold this machine's state.
 
-    `path` is the state directory with the current host name. Raises ConfigError to refuse, and OSError if the
+    `path` is the state directory for the current host name. Raises ConfigError to refuse, and OSError if the
     directories cannot be read.
     """
     missing = [role for role in roles if not (path / role).exists()]
     for other in sorted(path.parent.iterdir()):
         if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
             continue
-        if _is_in_use(other):  # Probably in use by a clone of this machine, with the same machine id.
+        if _is_in_use(other):  # Probably a clone of this machine with the same machine ID.
             advice = f"if {other.name} was the name of this machine, stop both daemons and replace {path} by {other}"
             log("warning", "this daemon starts with an empty state directory", advice=advice)
             continue
@@ -48,10 +48,10 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
 
 
 def mark_as_own(path: Path) -> None:
-    """Note in a state directory which machine uses it."""
+    """Record in a state directory that it belongs to this machine."""
     machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
-        with contextlib.suppress(OSError):  # The disk is full. Without the note, other machines ask their user.
+        with contextlib.suppress(OSError):  # Best effort: without the file, other machines ask their user.
             (path / _MACHINE_NAME).write_text(machine)
 
 
@@ -82,8 +82,8 @@ def _is_in_use(directory: Path) -> bool:
 
 
 def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
-    """The error that shows the user how to take over the state in `earlier`, or how to start empty."""
-    # All roles move together, because a node with both has its identity in the directory of the scheduler.
+    """Build the error that explains how to adopt the state in `earlier`, or how to start empty."""
+    # Move all roles together, because a node with both keeps its identity in the scheduler's directory.
     roles_with_state = [role for role in _ROLES if _has_state(earlier, [role])]
     moved = [earlier / role for role in roles_with_state if not (path / role).exists()]
     move = shlex.join(["mv", *map(str, moved), f"{path}/"])
@@ -96,6 +96,6 @@ def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
 
 
 def _machine_digest() -> str:
-    """Identifies this machine under any name; empty if it has no id. A digest, because the id is confidential."""
+    """Return a hash of the machine ID, which is confidential, or "" if there is none."""
     machine_id = read_or_empty(MACHINE_ID_FILE)
     return hashlib.sha256(f"taskd {machine_id}".encode()).hexdigest() if machine_id else ""

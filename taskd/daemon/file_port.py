@@ -1,4 +1,4 @@
-"""The TCP port on which a scheduler's file process listens, and the check that other nodes can reach it."""
+"""Opens the TCP port of a scheduler's file server, and checks that the leader's port is reachable."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from taskd.util.formats.problem import Problem
 
 PORT_DEFAULT = 7712
 PROBE_S = 20.0  # Interval between probes of the leader's file port.
-PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
+PROBE_AGAIN_S = 5.0  # Interval between probes while that port is unreachable.
 PROBE_TIMEOUT_S = 3.0
 DEFER_S = 10
-# The errors of a connection whose cause is on this machine. EADDRNOTAVAIL means that all local ports are in use.
+# Connection errors with a local cause. EADDRNOTAVAIL means that the ephemeral ports are exhausted.
 _LOCAL_ERRNOS = (errno.EADDRNOTAVAIL, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class LeaderProbe:
-    """Finds out whether the leader's file port accepts connections from this node."""
+    """Checks whether the leader's file port accepts connections from this node."""
 
     def __init__(self, node: NodeInfo) -> None:
         self.is_reachable = False
@@ -36,12 +36,12 @@ class LeaderProbe:
         self._due_at = 0.0
 
     async def probe_if_due(self, cluster: Cluster) -> None:
-        """Update `is_reachable` after each change of the schedulers, and otherwise at intervals."""
+        """Update `is_reachable` periodically, and whenever the set of schedulers changes."""
         if cluster.leader is None:
             return
         if cluster == self._probed and monotonic() < self._due_at:
             return
-        # `schedulers` has only connected peers, so it lacks the leader if this node leads.
+        # `schedulers` lists only connected peers, so it omits the leader if that is this node.
         leader = next((port for port in cluster.schedulers if port.node_id == cluster.leader), None)
         if leader is None:
             self._problem = None
@@ -53,16 +53,16 @@ class LeaderProbe:
         self._due_at = monotonic() + (PROBE_S if self.is_reachable else PROBE_AGAIN_S)
 
     def problems(self, leader: int | None) -> list[Problem]:
-        """On a worker: why the last probe has failed, unless that was a probe of an earlier leader."""
+        """On a worker, report the last probe's failure, unless it probed a previous leader."""
         if self._problem is None or "worker" not in self._node.roles:
             return []
         return [self._problem] if self._probed.leader == leader else []
 
 
 def open_port(addresses: Sequence[str]) -> socket.socket:
-    """Open the listening socket of the file port: PORT_DEFAULT, or any free port if that fails.
+    """Listen on the file port: PORT_DEFAULT, or any free port if that fails.
 
-    If the node's `addresses` all have one host, the socket is bound to it, and otherwise to all. Raises ConfigError.
+    Binds to the host of `addresses` if they all share one, and otherwise to all interfaces. Raises ConfigError.
     """
     hosts = {split_address(address)[0] for address in addresses}
     host = hosts.pop() if len(hosts) == 1 else ""
@@ -75,8 +75,8 @@ def open_port(addresses: Sequence[str]) -> socket.socket:
             raise ConfigError(text, field="network.listen") from None
         made = listener(host, 0)
     made.setblocking(False)
-    # The kernel reports a connection only when there is something to read. So workers can probe the port without
-    # starting the file process.
+    # With TCP_DEFER_ACCEPT, the kernel reports a connection only once it has data, so workers can probe the port
+    # without starting the file server.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_S)
     return made
 
@@ -87,7 +87,7 @@ def files_port_of(peer: PeerView) -> FilesPort:
 
 
 def _probe(leader: FilesPort) -> Problem | None:
-    """Try to connect to the leader's file port. Returns the problem, or None if it works. Blocks."""
+    """Try to connect to the leader's file port. Return the problem, or None on success. Blocking."""
     try:
         reset(socket.create_connection((leader.host, leader.port), PROBE_TIMEOUT_S))
     except OSError as error:

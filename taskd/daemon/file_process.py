@@ -1,6 +1,7 @@
-"""Starts the file process (fileserver/main.py), replaces it when it hangs or ends, and reports its problems.
+"""Starts the file server (fileserver/main.py), restarts it when it hangs or exits, and reports its problems.
 
-The daemon owns the listening sockets, so a connection waits while no file process runs, and makes the daemon start one.
+The daemon owns the listening sockets. While no file server is running, a new connection waits and makes the daemon
+start one, as in socket activation.
 """
 
 from __future__ import annotations
@@ -40,45 +41,45 @@ from taskd.util.system import paths, subprograms
 from taskd.util.system.hangs import HangDetector
 from taskd.util.system.private_files import read_private, save_private
 
-PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
+PEER_CHECK_S = 0.5  # How quickly the file server is notified when schedulers connect or disconnect.
 PING_S = 2.0
-FAULT_S = 30.0  # A fault of the file process stays listed this long, because it may come and go.
-# A comparison of files is a problem only after this time. It follows each change of schedulers, and starts processes.
+FAULT_S = 30.0  # A file server error stays listed this long, because it may be intermittent.
+# A file comparison becomes a problem only after this long. One runs after each scheduler change and starts processes.
 COMPARISON_S_MAX = 25.0
 EXIT_WAIT_S = 2.0
 SEE_LOG = "see the log there: sudo journalctl -u 'taskd*'"
 _VARIABLES = {
     # asyncio's sendfile raises AttributeError when the other end of a TLS connection is gone.
     "AIOHTTP_NOSENDFILE": "1",
-    # The process trusts only the cluster key. aiohttp would spend a fifth of the start on the system's certificates.
+    # The file server trusts only the cluster key. aiohttp would spend a fifth of startup loading system certificates.
     "SSL_CERT_FILE": os.devnull,
 }
 _decode_report = msgspec.msgpack.Decoder(Pong | Comparison | AttemptClaim | StoreRoomWanted).decode
 
 
 class FileProcessMonitor:
-    """The file process of one daemon, with its sockets and its settings."""
+    """Supervises a daemon's file server process, and owns its sockets and settings."""
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
         """`gid` is the group of files.sock. Raises ConfigError."""
-        # This secret signs the keys of tasks. It is stored, because tasks continue while the daemon restarts.
+        # This secret signs task keys. It is persisted because tasks keep running across daemon restarts.
         key_path = directory.with_name("files.key")
         self.secret = (read_private(key_path) or "").strip()
         if not self.secret:
             self.secret = secrets.token_hex(32)
             save_private(key_path, self.secret, force=True)
-        self.port = 0  # 0: this node is not a scheduler
+        self.port = 0  # 0 if this node is not a scheduler
         self.leader_probe = LeaderProbe(node)
         self.config = config  # with finished_age_max from the last reload
         self.directory = directory
         self.node = node
-        # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
+        # The task user may have no API access, but tasks have keys. The file server itself rejects other users.
         mode = 0o666 if "worker" in node.roles else config.api.socket_mode
         self.socket = paths.files_socket(api_socket)
         path = Path(self.socket)
         if path.is_socket() or path.is_symlink():
-            # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
-            # lock.
+            # A dead daemon's file server may still be listening here. Unlinking is safe because we hold the API
+            # socket's lock.
             path.unlink()
         self._socket_file = SocketFile(path, mode, gid)
         self._listeners = [self._socket_file.listen()]
@@ -86,28 +87,28 @@ class FileProcessMonitor:
             self._listeners.append(open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
         self._process: subprocess.Popen[bytes] | None = None
-        self._control: socket.socket | None = None  # the connection to the file process, while it runs
-        self.cluster = Cluster(None, ())  # A running file process is notified of each change.
+        self._control: socket.socket | None = None  # connection to the running file server
+        self.cluster = Cluster(None, ())  # A running file server is notified of each change.
         self._start_error = ""
-        self._hang_detector: HangDetector | None = None  # while the file process runs
+        self._hang_detector: HangDetector | None = None  # set while the file server is running
         self._pings = 0
-        self._is_ping_unanswered = False  # True: the last ping is not answered yet.
-        self._has_hung = False  # True: a file process was killed, and no other has answered since.
+        self._is_ping_unanswered = False
+        self._has_hung = False  # a hung file server was killed, and none has responded since
         self._hung_at = -math.inf
-        self._hung_again_at = -math.inf  # when one has last hung soon after the one before it
-        self._is_replaced = False  # True: this daemon has killed the file process.
+        self._hung_again_at = -math.inf  # time of the last hang that closely followed another
+        self._is_replaced = False  # the daemon killed the file server on purpose
         self._crashes = Flaps()
-        self._fault = ""  # the last one that a file process has reported
+        self._fault = ""  # as reported by the file server
         self._fault_at = -math.inf
-        self._reported_problems: tuple[Problem, ...] = ()  # by the file process that runs now
-        self._comparison: Comparison | None = None  # the last report of the file process
-        self._compared_at = monotonic()  # when no comparison was outstanding for the last time
+        self._reported_problems: tuple[Problem, ...] = ()  # from the current file server process
+        self._comparison: Comparison | None = None  # the file server's latest report
+        self._compared_at = monotonic()  # the last time that no comparison was outstanding
         self._claims: asyncio.Queue[AttemptClaim] = asyncio.Queue(1)
         self._room_requests: asyncio.Queue[StoreRoomWanted] = asyncio.Queue(1)
 
     @property
     def taken_port(self) -> int:
-        """The default file port if it was in use, so that this scheduler had to choose another. Otherwise 0."""
+        """The default file port if it was in use and this scheduler had to pick another, otherwise 0."""
         return 0 if self.port in (0, PORT_DEFAULT) else PORT_DEFAULT
 
     @property
@@ -115,7 +116,7 @@ class FileProcessMonitor:
         return self._process is not None
 
     def problems(self) -> list[Problem]:
-        """Why tasks with files cannot run on this node."""
+        """Return the problems that prevent tasks with files from running on this node."""
         found = self._socket_file.problems() + self.leader_probe.problems(self.cluster.leader)
         check_disk = f"check the disk: findmnt -T {shlex.quote(str(self.directory))}; sudo dmesg | tail"
         if self._start_error:
@@ -130,7 +131,7 @@ class FileProcessMonitor:
         return [*found, *self._reported_problems]
 
     def copies_problems(self) -> dict[int | None, str]:
-        """Why some archives may not be on all connected schedulers, by the node id of the other scheduler, if known."""
+        """Return the reasons why archives may not be fully replicated, keyed by the other scheduler's ID if known."""
         if self._is_comparing:
             is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
             return {None: "the schedulers have not finished comparing their files"} if is_overdue else {}
@@ -140,15 +141,15 @@ class FileProcessMonitor:
 
     @property
     def _is_comparing(self) -> bool:
-        """Whether the file process has yet to report on comparing its archives with the current schedulers."""
+        """Whether the file server has yet to finish comparing its archives with the current schedulers."""
         if self._process is None or not self.cluster.schedulers:
             return False
         return self._comparison is None or self._comparison.cluster != self.cluster
 
     async def run(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
-        """Start the file process when it is needed, and notify it of the leader. Runs until cancelled.
+        """Start the file server when needed and keep it informed of the leader, until canceled.
 
-        `on_reachable` is called when `leader_probe.is_reachable` has changed.
+        `on_reachable` is called whenever `leader_probe.is_reachable` changes.
         """
         if self._starts_at_once():
             self._start(mesh)
@@ -164,16 +165,16 @@ class FileProcessMonitor:
             await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
     async def keep_pinging(self) -> None:
-        """Ask the file process whether it answers, until cancelled."""
+        """Ping the file server until canceled."""
         while True:
             await asyncio.sleep(PING_S)
             if self._process is not None and not self._is_ping_unanswered:
                 self._ping()
 
     async def keep_checking_claims(self, store: Store) -> None:
-        """Check for the file process whether uploads come from the attempts that they claim, until cancelled.
+        """Verify for the file server that uploads come from the attempts that they claim, until canceled.
 
-        Only the daemon can look that up in the database.
+        Only the daemon has access to the database.
         """
         while True:
             claim = await self._claims.get()
@@ -185,7 +186,7 @@ class FileProcessMonitor:
                 self._send(CheckedClaim(claim, verdict))
 
     async def keep_making_room(self, make_room: Callable[[int], Awaitable[int]]) -> None:
-        """Pass the store's requests for disk space to this daemon's worker, and answer them, until cancelled."""
+        """Forward the file store's requests for disk space to the local worker and reply to them, until canceled."""
         while True:
             request = await self._room_requests.get()
             evictable_bytes = await make_room(request.free_bytes)
@@ -193,17 +194,17 @@ class FileProcessMonitor:
                 self._send(StoreRoomMade(request, evictable_bytes))
 
     async def keep_socket(self) -> None:
-        """Create files.sock again whenever it was removed, until cancelled."""
+        """Recreate files.sock whenever it is removed, until canceled."""
         await self._socket_file.keep_listening(self._use_listener)
 
     def reload(self) -> None:
-        """End the file process. The next file process starts with the current keys and settings."""
+        """Kill the file server, so that the next one starts with the current keys and settings."""
         if self._process is not None:
             self._is_replaced = True
             self._process.kill()
 
     def close(self) -> None:
-        """End the process and remove the socket."""
+        """Kill the file server and remove its socket."""
         with contextlib.suppress(OSError):
             os.unlink(self.socket)
         if self._process is not None:
@@ -215,14 +216,14 @@ class FileProcessMonitor:
             each.close()
 
     def _starts_at_once(self) -> bool:
-        """Whether the file process starts with the daemon, rather than on demand.
+        """Whether the file server starts with the daemon rather than on demand.
 
-        A start takes up to a second, for which a worker's first task with files should not wait.
+        Startup takes up to a second, which would delay a worker's first task with files.
         """
         return "worker" in self.node.roles
 
     def _set_cluster(self, cluster: Cluster) -> None:
-        """Store the current leader and schedulers, and send them to the file process if they have changed."""
+        """Store the current leader and schedulers, and send them to the file server if they changed."""
         if not self._is_comparing:
             self._compared_at = monotonic()  # The next comparison is timed from here.
         if cluster != self.cluster and self._process is not None:
@@ -230,12 +231,12 @@ class FileProcessMonitor:
         self.cluster = cluster
 
     def _start_when_needed(self, mesh: Mesh) -> None:
-        """Start the process now if it has work of its own, and otherwise at the next connection."""
+        """Start the file server now if it has background work, and otherwise on the next connection."""
         has_replicas = "scheduler" in self.node.roles and bool(self.cluster.schedulers)
         if self._has_hung:
-            self._start(mesh)  # The answer of a new process ends the problem.
+            self._start(mesh)  # The problem clears once a new process responds.
         elif has_replicas and self._has_archives():
-            self._start(mesh)  # The first request of our file process makes the other schedulers start theirs.
+            self._start(mesh)  # Our file server's first request makes the other schedulers start theirs.
         else:
             for each in self._listeners:
                 asyncio.get_running_loop().add_reader(each, self._start, mesh)
@@ -246,13 +247,13 @@ class FileProcessMonitor:
         return False
 
     def _start(self, mesh: Mesh) -> None:
-        """Start the file process, and hand it the listening sockets and a control connection with its setup."""
+        """Start the file server, passing it the listening sockets and a control connection with its setup."""
         loop = asyncio.get_running_loop()
         for each in self._listeners:
             loop.remove_reader(each)
         daemon_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         self._control = daemon_end
-        config = replace(self.config, worker=WorkerSection())  # Its services may not fit into one message.
+        config = replace(self.config, worker=WorkerSection())  # The worker's services may not fit in one message.
         self._send(Setup(self.node, mesh.ring.keys.text, str(self.directory), config, self.secret))
         self._send(self.cluster)
         descriptors = [each.fileno() for each in (child_end, *self._listeners)]
@@ -262,9 +263,9 @@ class FileProcessMonitor:
                 stdin=subprocess.DEVNULL,
                 pass_fds=descriptors,
                 env=subprograms.environment(os.environ | _VARIABLES),
-                process_group=0,  # The daemon handles a Ctrl-C at the terminal.
+                process_group=0,  # The daemon handles Ctrl-C.
             )
-        except OSError as error:  # `run` tries again.
+        except OSError as error:  # `run` retries.
             log("error", "the process that moves files cannot be started", reason=str(error))
             self._start_error = str(error)
             self._control = None
@@ -279,7 +280,7 @@ class FileProcessMonitor:
 
     def _use_listener(self, local: socket.socket) -> None:
         """Switch to a newly created files.sock."""
-        self.reload()  # The file process has only the old socket.
+        self.reload()  # The file server only has the old socket.
         asyncio.get_running_loop().remove_reader(self._listeners[0])
         close_listener(self._listeners[0])
         self._listeners[0] = local
@@ -290,12 +291,14 @@ class FileProcessMonitor:
         self._send_bytes(PING)
 
     def _awaited_ping(self) -> int | None:
-        """The number of the ping that is still unanswered, if any. The hang detector polls this."""
+        """Return the sequence number of the outstanding ping, if any. The hang detector polls this."""
         return self._pings if self._is_ping_unanswered else None
 
     def _on_hung(self) -> None:
-        """Kill the file process, which ends its connections. The next one starts only after it has exited, so that
-        processes do not pile up on a disk that hangs."""
+        """Kill the hung file server, which closes its connections.
+
+        The next one starts only after it exits, so that processes do not pile up on a hung disk.
+        """
         log("error", "the process that moves files does not answer, and is being replaced")
         self._has_hung = True
         if monotonic() < self._hung_at + STEADY_S:
@@ -311,12 +314,12 @@ class FileProcessMonitor:
         try:
             self._control.send(message)
         except ConnectionError:
-            pass  # The file process has ended. The next one gets this message at its start.
+            pass  # The file server exited. The next one gets this message at startup.
         except OSError:
-            self.reload()  # The buffer is full, so the process has long stopped reading. Replace it.
+            self.reload()  # The buffer is full, so the file server stopped reading long ago. Restart it.
 
     def _on_readable(self, control: socket.socket) -> None:
-        """Handle one message from the file process. A closed connection means that the process has exited."""
+        """Handle one message from the file server. A closed connection means that it exited."""
         try:
             message = control.recv(MESSAGE_BYTES_MAX)
         except BlockingIOError:
@@ -329,11 +332,11 @@ class FileProcessMonitor:
             self._on_pong(report)
         elif isinstance(report, StoreRoomWanted):
             if self._room_requests.full():
-                self._room_requests.get_nowait()  # The file process has given this request up.
+                self._room_requests.get_nowait()  # The file server abandoned this request.
             self._room_requests.put_nowait(report)
         elif isinstance(report, AttemptClaim):
             if self._claims.full():
-                self._claims.get_nowait()  # The file process waits only for the answer to its last question.
+                self._claims.get_nowait()  # The file server waits only for the response to its latest claim.
             self._claims.put_nowait(report)
         else:
             self._comparison = report
@@ -347,7 +350,7 @@ class FileProcessMonitor:
             self._fault_at = monotonic()
 
     def _on_exit(self) -> None:
-        """Clean up after the file process, and count a crash unless this daemon has killed it."""
+        """Clean up after the file server exits, and count a crash unless the daemon killed it."""
         process = self._process
         assert process is not None
         self._kill_and_clean_up()
@@ -356,7 +359,7 @@ class FileProcessMonitor:
             self._crashes.record_disconnect(self.node.node_id, monotonic())
 
     def _kill_and_clean_up(self) -> None:
-        """Close the control connection, make sure that the process is dead, and forget its reports."""
+        """Close the control connection, make sure that the file server is dead, and discard its reports."""
         assert self._process is not None
         assert self._control is not None
         assert self._hang_detector is not None
@@ -365,7 +368,7 @@ class FileProcessMonitor:
         self._control.close()
         self._control = None
         self._process.kill()  # The process may still be waiting for its disk.
-        with contextlib.suppress(subprocess.TimeoutExpired):  # Its exit can hang while it closes its files.
+        with contextlib.suppress(subprocess.TimeoutExpired):  # It can hang while closing its files.
             self._process.wait(EXIT_WAIT_S)
         self._comparison = None
         self._reported_problems = ()

@@ -1,7 +1,6 @@
-"""Streams archives between clients of the API and the file process, at the speed of the slower side.
+"""Streams archives between API clients and the file server, with backpressure.
 
-The file process decides what is stored, and ends an upload that has stalled. This module holds only a few parts of each
-archive in memory.
+The file server decides what is stored and aborts stalled uploads. This module buffers only a few chunks per archive.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from taskd.errors import NotFound, TaskdError, Unavailable, WorkerUnreachable
 from taskd.fileserver.main import CONNECTIONS_MAX, sender_headers, sender_of
 from taskd.util.ipc.stream_frames import FRAME_BYTES_MAX, FRAME_HEAD, SWITCHED, FrameKind, request_head
 
-# Concurrent transfers; further transfers wait. The daemon needs its other connections to the file process for tasks.
+# Concurrent transfers; the rest wait. The daemon needs its other file server connections for tasks.
 TRANSFERS_MAX = CONNECTIONS_MAX // 2
 USER_TRANSFERS_MAX = 8
 STREAM_SILENCE_S = 60.0
 
 
 class FileTransfers:
-    """The uploads and downloads that pass through the API of one daemon. `socket` is the path of files.sock."""
+    """The uploads and downloads that pass through a daemon's API. `socket` is the path of files.sock."""
 
     def __init__(self, socket: str) -> None:
         self._socket = socket
@@ -47,11 +46,11 @@ class FileTransfers:
             return await read_whole(response)
 
     async def get(self, caller: Caller, name: str) -> ApiResponse:
-        """An archive as a stream, which must be closed; or the error of the file process. Raises Unavailable."""
+        """Return an archive as a stream that the caller must close, or an error response. Raises Unavailable."""
         errors: list[ApiResponse] = []
 
         async def download() -> AsyncGenerator[bytes, None]:
-            """Yield b"" once the request has succeeded, and then the archive. A refusal goes into `errors`."""
+            """Yield b"" once the request succeeds, then the archive. An error response is appended to `errors`."""
             async with self._request(caller, "GET", name, {}) as response:
                 if response.status != HTTPStatus.OK:
                     errors.append(await read_whole(response))
@@ -61,11 +60,14 @@ class FileTransfers:
                     yield part
 
         parts = download()
-        await anext(parts, None)  # Runs until the status of the response is known.
+        await anext(parts, None)  # Runs until the response status is known.
         return errors[0] if errors else ApiResponse(content_type=TAR_TYPE, stream=parts)
 
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
-        """The archive that a shim sends, as a stream that must be closed. Raises NotFound, WorkerUnreachable."""
+        """Return the archive that a shim is sending as a stream, which the caller must close.
+
+        Raises NotFound, WorkerUnreachable.
+        """
         if not re.fullmatch("[0-9a-f]{32}", name):
             raise NotFound("this is not the name of a stream", field="id")
 
@@ -82,7 +84,7 @@ class FileTransfers:
 
     @asynccontextmanager
     async def _connect_to_stream(self, stream: str) -> AsyncIterator[asyncio.StreamReader]:
-        """Connect to a named stream through the file process, and yield the reader for what the worker sends."""
+        """Connect to a named stream through the file server, and yield a reader for the worker's data."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket, limit=FRAME_BYTES_MAX)
         except OSError as error:
@@ -101,7 +103,7 @@ class FileTransfers:
     async def _request(
         self, caller: Caller, method: str, name: str, headers: dict[str, str], **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Request an archive's URL from the file process in the caller's name, within the limits on transfers."""
+        """Send an archive request to the file server on the caller's behalf, subject to the transfer limits."""
         headers = headers | sender_headers(sender_of(caller))
         try:
             async with (
@@ -111,13 +113,13 @@ class FileTransfers:
             ):
                 yield response
         except (aiohttp.ClientError, OSError) as error:
-            if isinstance(error.__cause__, TaskdError):  # aiohttp wraps the errors of a request's body.
+            if isinstance(error.__cause__, TaskdError):  # aiohttp wraps errors raised by the request body.
                 raise error.__cause__ from None
             raise no_answer(error) from None
 
 
 async def _next_data(reader: asyncio.StreamReader) -> bytes:
-    """The content of a stream's next frame; empty at its proper end. Raises OSError, EOFError."""
+    """Return the payload of the stream's next frame, or b"" at a clean EOF. Raises OSError, EOFError."""
     async with asyncio.timeout(STREAM_SILENCE_S):
         kind, size = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
         if kind == FrameKind.EOF:
@@ -128,14 +130,14 @@ async def _next_data(reader: asyncio.StreamReader) -> bytes:
 
 
 def open_session(socket: str) -> aiohttp.ClientSession:
-    """A session with the file process, without timeouts."""
+    """Open a session with the file server, without timeouts."""
     return aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket), timeout=aiohttp.ClientTimeout())
 
 
 async def ask(
     session: aiohttp.ClientSession, method: str, name: str, body: bytes | None = None, /, **headers: str
 ) -> ApiResponse:
-    """Send a request to the file process, and read its short answer. A failure is returned as an error response."""
+    """Send a request to the file server and read its small response. Failures are returned as error responses."""
     try:
         async with session.request(method, url_of(name), data=body, headers=headers) as response:
             return await read_whole(response)
@@ -144,15 +146,15 @@ async def ask(
 
 
 def url_of(name: str) -> str:
-    """The URL of an archive at the file process. The host is a placeholder, because requests use a Unix socket."""
+    """Return an archive's file server URL. The host is a placeholder, because requests use a Unix socket."""
     return f"http://files/v1/files/{quote(name, safe='')}"
 
 
 async def read_whole(response: aiohttp.ClientResponse) -> ApiResponse:
-    """A short answer of the file process. Raises aiohttp.ClientError."""
+    """Read a small file server response into memory. Raises aiohttp.ClientError."""
     return ApiResponse(response.status, response.content_type, await response.read())
 
 
 def no_answer(error: Exception) -> Unavailable:
-    """The error for a request to the file process that has failed."""
+    """Build the error for a failed file server request."""
     return Unavailable(f"the file process of this machine does not answer: {error!r}")

@@ -1,4 +1,4 @@
-"""The daemon's side of the files that travel with tasks. A process of its own moves them: see fileserver/main.py."""
+"""The daemon's side of task file transfer. The file server process moves the data: see fileserver/main.py."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.protocol.messages import NodeInfo
 
 
 class Files:
-    """The parts of one daemon that work with the archives in `directory`."""
+    """Groups the daemon components that work with the archives in `directory`."""
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
         """`gid` is the group of files.sock. Raises ConfigError."""

@@ -1,4 +1,4 @@
-"""What connected workers offer for a type of handler: the defaults of new tasks, and a check of their params."""
+"""Derives task defaults and params validation for a handler type from what connected workers advertise."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from taskd.protocol.messages import HandlerInfo
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
 from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker
 
-SCHEMAS_MAX = 8  # Schemas checked for one task type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
+SCHEMAS_MAX = 8  # Schemas checked per task type. Compiling 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000
 
 _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 
 def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, ParamsCheck | None]:
-    """Return the defaults for tasks of a handler type, and a function that checks their params.
+    """Return the defaults for tasks of a handler type, and a function that validates their params.
 
     If workers declare the handler differently, the most generous defaults apply. The check is None if no worker
-    declares the handler, or if its schemas are too many or too large. A type that has only services gets the
-    retries of its last declaration; the worker applies a service's timeout.
+    declares the handler, or if its schemas are too many or too large. A type that only services provide uses the
+    retries from its latest declaration; the worker enforces a service's timeout.
     """
     declarations = _declarations(type, registry)
     if not declarations:
@@ -54,7 +54,7 @@ def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, 
 
 
 def _declarations(type: str, registry: WorkerRegistry) -> list[HandlerInfo]:
-    """How each connected worker declares the handler of this type."""
+    """Return each connected worker's declaration of this handler type."""
     found = []
     for worker in registry:
         if not worker.is_connected or type not in worker.types or type in worker.services:

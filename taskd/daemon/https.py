@@ -1,5 +1,7 @@
-"""Serves the API over HTTPS. The scheduler and the worker of one machine share their settings, so both want the same
-port. The first daemon gets it. The other takes over when the first is gone, with the same certificate and tokens.
+"""Serves the API over HTTPS.
+
+A scheduler and a worker on the same machine share their settings, so they compete for the same port. The first daemon
+gets it, and the other takes over with the same certificate and tokens when the first exits.
 """
 
 from __future__ import annotations
@@ -41,14 +43,14 @@ class _Certificate(NamedTuple):
     expiry: datetime
 
     def why_invalid(self, now: datetime) -> str:
-        """Why the certificate is not valid now, such as "expired on …". Empty if it is valid."""
+        """Return why the certificate is invalid at `now`, such as "expired on …", or "" if it is valid."""
         if now < self.valid_from:
             return f"is not valid before {self.valid_from:{_TIME}}"
         return f"expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
 
 
 class Https:
-    """The HTTPS server of one daemon."""
+    """A daemon's HTTPS listeners and certificate."""
 
     def __init__(self, service: Service, config: Config, user_limits: UserLimits) -> None:
         self._service = service
@@ -70,7 +72,7 @@ class Https:
         self._certificate_error = ""
 
     async def open(self) -> bool:
-        """Start to serve. Returns False if another process uses the port, or a disk hangs. Raises ConfigError."""
+        """Start serving. Return False if the port is in use or a disk hangs. Raises ConfigError."""
         try:
             certificate = await self._certificate_disk.run(self._load_certificate)
         except (DiskHangs, OSError):
@@ -78,7 +80,7 @@ class Https:
         if self._is_closed:
             return False
         try:
-            with ExitStack() as opened:  # If one address fails, the sockets of the others are closed.
+            with ExitStack() as opened:  # If one address fails, close the other sockets.
                 sockets = [opened.enter_context(_listen(address)) for address in self._api.listen]
                 opened.pop_all()
         except AlreadyRunning as error:
@@ -93,10 +95,12 @@ class Https:
         return True
 
     async def reload(self) -> None:
-        """Serve the current content of the certificate's files. Open connections stay. Raises ConfigError, also for a
-        new certificate that is not valid now; DiskHangs, OSError."""
+        """Reload the certificate files without closing existing connections.
+
+        Raises DiskHangs, OSError, and ConfigError, which includes a new certificate that is not currently valid.
+        """
         if self._served_certificate is None:
-            return  # `keep_trying` reads the files anyway.
+            return  # `retry_until_open` reads the files anyway.
         certificate = await self.reload_disk.run(self._load_certificate)
         if certificate.fingerprint != self._served_certificate.fingerprint:
             if reason := certificate.why_invalid(datetime.now(UTC)):
@@ -107,7 +111,7 @@ class Https:
             each.context = certificate.context
 
     def _load_certificate(self) -> _Certificate:
-        """Load the configured certificate, or else the one that taskd makes itself.
+        """Load the configured certificate, or else the self-signed one that taskd generates.
 
         Blocks if a disk hangs. Raises ConfigError.
         """
@@ -118,8 +122,11 @@ class Https:
         return _Certificate(certificate, context, fingerprint_of(certificate), *validity_of(certificate))
 
     async def keep_trying(self) -> None:
-        """Serve as soon as the port is free. If the certificate cannot be used at that time, for example because it is
-        being renewed, this method keeps trying: an error would end a daemon with running tasks."""
+        """Start serving as soon as the port is free.
+
+        Also retries while the certificate is unusable, such as during a renewal, because raising would kill a daemon
+        with running tasks.
+        """
         while not self._is_closed:
             await asyncio.sleep(RETRY_S)
             try:
@@ -133,8 +140,10 @@ class Https:
                     return
 
     def problems(self) -> list[Problem]:
-        """Report a certificate that is not valid or expires soon, and files that cannot be read. A port in use is not
-        reported: that is normal with two daemons on one machine."""
+        """Report an invalid or expiring certificate and unreadable files.
+
+        A port in use is not reported, because that is normal with two daemons on one machine.
+        """
         found = [*self._certificate_disk.problems(), *self.reload_disk.problems(), *self._authenticator.disk.problems()]
         if self._certificate_error:
             found.append(Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there"))
@@ -149,7 +158,7 @@ class Https:
         ):
             return []
         reason = self._served_certificate.why_invalid(now) or f"expires on {self._served_certificate.expiry:{_TIME}}"
-        remedy = "renew" if self._api.certificate else "delete"  # taskd makes its own certificate again.
+        remedy = "renew" if self._api.certificate else "delete"  # taskd regenerates its self-signed certificate.
         advice = f"{remedy} {self._served_certificate.path}, then on that machine: taskd reload"
         if now < self._served_certificate.valid_from:
             advice = f"check the clock of that machine, or {advice}"
@@ -168,7 +177,7 @@ class Https:
 
 
 def _listen(address: str) -> socket.socket:
-    """A listening socket at HOST:PORT. Raises AlreadyRunning if another process uses the port, ConfigError."""
+    """Listen on HOST:PORT. Raises AlreadyRunning if the port is in use, and ConfigError for other failures."""
     try:
         made = listener(*split_address(address))
     except OSError as error:

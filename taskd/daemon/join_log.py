@@ -1,6 +1,4 @@
-"""Logs which leader this node has joined. For a worker that reaches no scheduler, logs where it looks and what to
-do.
-"""
+"""Logs which leader this node joined, and warns with advice while a worker cannot reach any scheduler."""
 
 from __future__ import annotations
 
@@ -13,9 +11,9 @@ from taskd.transport.connection import monotonic
 from taskd.transport.dial_errors import DialCause
 from taskd.transport.mesh import Mesh
 
-NO_LEADER_WARNING_S = 5.0  # Longer than a change of leaders takes.
+NO_LEADER_WARNING_S = 5.0  # Longer than a leader failover.
 REPEAT_S_MAX = 3600.0
-TRIED_MAX = 8  # Addresses that one log line lists as tried.
+TRIED_MAX = 8  # Tried addresses listed per log line.
 
 
 async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
@@ -30,8 +28,10 @@ async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
 
 
 async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
-    """Warn while no scheduler is reached: after a few seconds, then less and less often. Runs until cancelled.
-    `tried`: where the settings make this node look for schedulers."""
+    """Warn with exponential backoff while no scheduler is reachable, until canceled.
+
+    `tried` lists where the settings make this node look for schedulers.
+    """
     wait_s = NO_LEADER_WARNING_S
     while True:
         await asyncio.sleep(wait_s)

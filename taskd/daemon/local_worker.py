@@ -1,6 +1,6 @@
 """Forwards requests from a scheduler to the separate worker daemon on the same machine.
 
-On such a machine `taskd.sock` leads to the scheduler (usual_socket.py), but services register at the worker.
+On such a machine `taskd.sock` points to the scheduler (usual_socket.py), but services register with the worker.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from taskd.api.service import ApiRequest, ApiResponse
 from taskd.errors import Unavailable
 from taskd.util.system.paths import ROLE_SOCKET_NAMES
 
-SILENCE_S = 20.0  # How long the worker may take, in addition to the wait that the request asks for.
+SILENCE_S = 20.0  # Added to the wait that the request specifies.
 
 
 async def ask_local_worker(own_socket: str, request: ApiRequest, wait_s: float) -> ApiResponse:
-    """Send a request to the worker's socket next to `own_socket`, as this daemon's user.
+    """Send a request to the worker socket next to `daemon_socket`, as this daemon's user.
 
-    Without a worker, the response is a 503. It is not raised, because this daemon has no fault to report.
+    If no worker responds, return a 503 instead of raising, because it is not an error in this daemon.
     """
     path = str(Path(own_socket).with_name(ROLE_SOCKET_NAMES["worker"]))
     no_worker = Unavailable(

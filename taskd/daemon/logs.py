@@ -1,8 +1,8 @@
-"""The log of the daemon: one line for each event, with fields that explain it, as text for people or JSON for programs.
+"""The daemon's structured log: one line per event, as text or JSON.
 
-Data from outside cannot forge a line: unprintable characters are escaped, and tracebacks are indented. Cluster keys
-that got into a field by mistake are removed. Lines go directly to stderr, so the last one before a crash is there.
-While its reader takes nothing, lines are dropped and counted, so that the daemon continues.
+Untrusted data cannot forge a line, because unprintable characters are escaped and tracebacks are indented. Cluster keys
+that end up in a field are redacted. Lines are written straight to stderr, so the last one before a crash is not lost.
+If the reader stalls, lines are dropped and counted so that the daemon does not block.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from datetime import UTC, datetime
 from typing import IO, Any
 
 VALUE_CHARS_MAX = 2000  # Length limit for one field, for example an error from a peer.
-STALLED_S = 0.2  # Time to wait for the reader of the log, before lines are dropped.
+STALLED_S = 0.2  # How long to wait for the log's reader before dropping lines.
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
-# The numbers of syslog. journald reads them at the start of a line.
+# Syslog priorities, which journald parses at the start of a line.
 _SYSLOG = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 _KEY = re.compile(r"(taskd-(?:scheduler|worker)-key-v1:)[\w=-]+")
 _BARE = re.compile(r"[^\s\"'=\\]+")
@@ -45,8 +45,10 @@ def log_bug(event: str, error: BaseException, /) -> None:
 def set_up(
     level: str, format: str, environ: Mapping[str, str], stream: IO[str] | None = None
 ) -> logging.StreamHandler[IO[str]]:
-    """Send all logs of the process to stderr (or `stream`), in `format`: auto, text or json. Returns the handler. A
-    second call replaces the first."""
+    """Send all logs to stderr (or `stream`) in `format` (auto, text or json), and return the handler.
+
+    A second call replaces the first handler.
+    """
     stream = stream if stream is not None else sys.stderr
     is_journal = _is_journal(stream, environ)
     handler = _Handler(stream, is_journal)
@@ -59,20 +61,19 @@ def set_up(
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)  # Libraries: only warnings and errors.
     logging.getLogger("aiohttp.access").setLevel(logging.WARNING)
-    # zeroconf warns about every interface that comes and goes. discovery.py logs what matters.
+    # zeroconf warns whenever an interface appears or disappears. discovery.py logs what matters.
     logging.getLogger("zeroconf").setLevel(logging.ERROR)
     set_level(level)
     return handler
 
 
 def set_level(level: str) -> None:
-    """The lowest level that is logged from now on."""
+    """Set the minimum log level."""
     _logger.setLevel(_LEVELS[level])
 
 
 class _Handler(logging.StreamHandler[IO[str]]):
-    """Writes log lines. For journald, each line starts with its level. Write errors are ignored, because they cannot be
-    logged."""
+    """Writes log lines, with a priority prefix for journald. Ignores write errors, which cannot be logged."""
 
     def __init__(self, stream: IO[str], is_journal: bool) -> None:
         super().__init__(stream)
@@ -80,7 +81,7 @@ class _Handler(logging.StreamHandler[IO[str]]):
         self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record, or drop it if the reader has stalled. Dropped lines are reported when it reads again."""
+        """Write the record, or drop it if the reader has stalled. Dropped lines are reported once it recovers."""
         if not _is_writable(self.stream, 0 if self._dropped else STALLED_S):
             self._dropped += 1
             return
@@ -95,7 +96,7 @@ class _Handler(logging.StreamHandler[IO[str]]):
         prefix = f"<{_SYSLOG.get(record.levelno, 6)}>" if self._is_journal else ""
         return "\n".join(prefix + line for line in super().format(record).split("\n"))
 
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # the logging module's own name
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 # overrides logging.Handler
         pass
 
 
@@ -143,21 +144,21 @@ def _is_json(value: object) -> bool:
 
 
 def escape(text: str) -> str:
-    """The text on one line, with unprintable characters escaped."""
+    """Escape unprintable characters, including newlines."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def _quoted(text: str) -> str:
-    """The value, in quotes if it could be misread."""
+    """Quote a field value if it would otherwise be ambiguous."""
     if text.isprintable() and _BARE.fullmatch(text):
         return text
     return '"' + escape(text.replace("\\", "\\\\").replace('"', '\\"')) + '"'
 
 
 def _event(record: logging.LogRecord) -> str:
-    """The event. For a library's record also the name of the library."""
+    """Return the record's message, prefixed with the logger name if it comes from a library."""
     message = _without_keys(record.getMessage())
     return message if record.name == _logger.name else f"{record.name}: {message}"
 
@@ -168,7 +169,7 @@ def _fields(record: logging.LogRecord) -> dict[str, Any]:
 
 
 def _text(value: object) -> str:
-    """A field as text. Short bytes are ids. Longer ones are users' data, of which only the size is logged."""
+    """Format a field value. Short byte strings are IDs; longer ones are user data, so only their size is logged."""
     if isinstance(value, bytes):
         return value.hex() if len(value) <= 16 else f"({len(value)} bytes)"
     if isinstance(value, float):
@@ -191,7 +192,7 @@ def _truncated(text: str) -> str:
 
 
 def _is_writable(stream: IO[str], wait_s: float) -> bool:
-    """Whether a line of usual length can be written without blocking."""
+    """Whether a typical line can be written without blocking."""
     watched = select.poll()
     try:
         watched.register(stream, select.POLLOUT)
@@ -201,8 +202,11 @@ def _is_writable(stream: IO[str], wait_s: float) -> bool:
 
 
 def _is_journal(stream: IO[str], environ: Mapping[str, str]) -> bool:
-    """Whether the stream goes to journald. The variable is compared with device and inode, because processes inherit it
-    even if their stderr goes elsewhere."""
+    """Whether the stream is connected to journald.
+
+    JOURNAL_STREAM is compared with the stream's device and inode, because processes inherit the variable even if their
+    stderr is redirected.
+    """
     try:
         found = os.fstat(stream.fileno())
     except (OSError, ValueError):

@@ -1,12 +1,12 @@
-"""Notices that a scheduler's database has lost its content, so that this does not look like a first start.
+"""Detects that a scheduler's database lost its contents, so that the loss does not look like a first start.
 
-A file in the scheduler's directory names one commit that the database has had. A database never forgets which commits
-it has, and passes them on to standbys, backups and a shared database. So the content is lost for as long as that commit
-is missing.
+A marker file in the scheduler's directory records one commit that the database contained. A database never forgets
+which commits it has, and passes them on to standbys, backups and a shared database. The state is therefore lost for as
+long as that commit is missing.
 
-The scheduler starts anyway, because it can copy everything from another scheduler. The problem has no time limit: a
-nightly schedule may be missing for weeks before somebody looks. Two losses are not noticed: an older copy of the same
-database, and the loss of the whole directory.
+The scheduler starts anyway, because it can replicate everything from another scheduler. The problem never expires,
+since a nightly schedule may be missing for weeks before a user notices. Two cases are not detected: rollback to an
+older copy of the same database, and loss of the whole directory.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from taskd.scheduler.disk.outbox import Outbox
 from taskd.util.formats.problem import Problem
 from taskd.util.system.private_files import save_private
 
-LOST_STATE = "lost_state"  # the kind of the problem
+LOST_STATE = "lost_state"  # problem kind
 MARKER_NAME = "first-commit.json"
-FIRST_COMMIT_POLL_S = 0.1  # A loss is noticed only once the file is written.
+FIRST_COMMIT_POLL_S = 0.1  # A loss is detectable only after the marker is written.
 POLL_S = 1.0
 LOST = "the database was found empty or was replaced, so this scheduler has lost its tasks and schedules"
 
 
 class StateLossCheck:
-    """Compares the file in `directory` with the durable commits of `outbox`, which has loaded the database.
+    """Compares the marker file in `directory` with the durable commits of `outbox`, which has loaded the database.
 
     Raises ConfigError if the file cannot be read.
     """
@@ -68,7 +68,7 @@ class StateLossCheck:
                 self.write_marker()
 
     def write_marker(self) -> None:
-        """Write the file, unless it exists or there is no commit yet. This blocks, but only once per directory."""
+        """Write the marker file, unless it exists or there is no commit yet. Blocks, but only once per directory."""
         if self._expected is None and (commit_ids := self._outbox.version_vector.commit_ids()):
             # Any commit that the database has will do, so take the first one of a known term.
             self._expected = CommitId(commit_ids[0].term, 1)
@@ -90,7 +90,7 @@ class StateLossCheck:
 
 
 def expect_other_database(directory: Path) -> None:
-    """Remove the marker file, so that a database that was replaced on purpose is not a loss. Raises OSError."""
+    """Remove the marker file, so that a deliberately replaced database is not reported as lost. Raises OSError."""
     (directory / MARKER_NAME).unlink(missing_ok=True)
 
 

@@ -1,4 +1,4 @@
-"""One daemon from start to end: opens its parts in order (startup.py), serves, and closes them in reverse."""
+"""The daemon's lifecycle: opens its components in order (startup.py), serves, and closes them in reverse."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ from taskd.util.system.thread_pool import started_thread_pool
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2
-# The exit code for invalid settings, as for a wrong option. Service managers are configured not to restart after it.
+# The same exit code as for a usage error. Service managers are configured not to restart after it.
 WRONG_SETTINGS = 2
-# New objects before the next garbage collection; the default is 700. There is little garbage in cycles, and checking
-# all tasks again and again took an eighth of the leader's time.
+# Allocations between garbage collections (the default is 700). There is little cyclic garbage, and repeatedly scanning
+# all tasks took an eighth of the leader's time.
 GARBAGE_THRESHOLD = 50_000
 
 
@@ -78,12 +78,12 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
         return WRONG_SETTINGS
-    # The watchdog of the service manager sends ABRT. The traceback shows what the daemon was doing.
+    # The service manager's watchdog sends SIGABRT. The traceback shows what the daemon was doing.
     faulthandler.enable()
     try:
         handler = logs.set_up(config.node.log_level, config.node.log_format, os.environ)
         greet(handler, config.node.log_level, config.node.log_format, name_of(config), config.node.cluster)
-        gc.freeze()  # Imported modules stay for ever.
+        gc.freeze()  # Imported modules are never freed.
         gc.set_threshold(GARBAGE_THRESHOLD)
         daemon = Daemon(roles, config, lambda: load_config(config_path, os.environ, overrides))
         try:
@@ -97,15 +97,15 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
 
 
 def _first_taskd_error(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:
-    """The first error of the group, if all are TaskdErrors. Otherwise None, because a bug needs its traceback."""
+    """Return the group's first error if all are TaskdErrors. Otherwise return None: a bug needs its traceback."""
     known, unknown = group.split(TaskdError)
     while isinstance(known, BaseExceptionGroup):
-        known = known.exceptions[0]  # type: ignore[assignment]  # a leaf at last
+        known = known.exceptions[0]  # type: ignore[assignment] # eventually a leaf
     return known if unknown is None and isinstance(known, TaskdError) else None
 
 
 class Daemon:
-    """One daemon process: its start, its signals, and its end."""
+    """A daemon process: startup, signal handling and shutdown."""
 
     def __init__(self, roles: tuple[Role, ...], config: Config, reload: Callable[[], Config]) -> None:
         self._roles = roles
@@ -114,11 +114,11 @@ class Daemon:
         self._reload_config = reload
         self._notifier = Notifier(os.environ)
         self._startup = Startup(self._notifier)
-        self._is_founder = False  # this process has made the cluster key
+        self._is_founder = False  # this process created the cluster key
         self._is_restarting = False
-        self._reload_problems: list[Problem] = []  # of the key and the certificate, until the next reload
+        self._reload_problems: list[Problem] = []  # key and certificate problems, until the next reload
         self._stop_wanted = asyncio.Event()
-        self._was_signalled = False  # whether TERM or INT was received
+        self._was_signalled = False  # whether SIGTERM or SIGINT was received
         self._hurry_wanted = asyncio.Event()
         self._reload_wanted = asyncio.Event()
         self._key_disk = NamedPath(str(self._key_path), "the cluster key cannot be read")
@@ -131,11 +131,11 @@ class Daemon:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop)
-        # USR2 announces a restart. If it arrives before this handler is set, it ends the process, and tasks still
-        # continue.
+        # SIGUSR2 announces a restart. If it arrives before this handler is set, it kills the process, and tasks still
+        # keep running.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The command line has blocked it until now.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The CLI blocked it until now.
         asyncio.get_running_loop().set_default_executor(started_thread_pool())
         async with AsyncExitStack() as stack:
             config = self._config
@@ -147,7 +147,7 @@ class Daemon:
             return await self._serve(stack, state, keys)
 
     def _on_stop(self) -> None:
-        """Handle TERM or INT: the first stops the daemon gracefully, and a second ends the wait for its tasks."""
+        """Handle SIGTERM or SIGINT. The first stops the daemon gracefully; a second stops waiting for tasks."""
         self._stop_wanted.set()
         if self._was_signalled:
             self._hurry_wanted.set()
@@ -158,14 +158,16 @@ class Daemon:
         self._stop_wanted.set()
 
     def _on_hangup(self, had_terminal: bool) -> None:
-        """SIGHUP means to read the settings again, unless the kernel sends it because our terminal was closed."""
+        """Reload the settings on SIGHUP, or stop if the signal means that our terminal was closed."""
         if had_terminal and not sys.stderr.isatty():
             self._stop_wanted.set()
         else:
             self._reload_wanted.set()
 
     async def _wait_for_keys(self) -> Keys | None:
-        """The cluster key. The first scheduler makes it; a worker waits for it. None: stopped meanwhile."""
+        """Return the cluster keys, or None if stopped first. The first scheduler creates the key; workers wait
+        for it.
+        """
         reported = ""
         while True:
             try:
@@ -202,7 +204,7 @@ class Daemon:
         return Keys(made)
 
     def _load_keys(self) -> Keys | None:
-        """The content of the key file, if there is one. Raises ConfigError."""
+        """Load the key file, or return None if there is none. Raises ConfigError."""
         keys = load_keys(self._key_path)
         if keys is not None and "scheduler" in self._roles and not isinstance(keys.current, SchedulerKey):
             raise ConfigError(
@@ -211,7 +213,7 @@ class Daemon:
         return keys
 
     async def _serve(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> int:
-        """Start all parts, set up reloading, and run until the daemon stops. Returns the exit code."""
+        """Start all components, set up reloading, and run until the daemon stops. Returns the exit code."""
         resources = await self._open_resources(stack, state, keys)
         if resources is None:
             return 0
@@ -219,7 +221,7 @@ class Daemon:
         await join_cluster(parts)
         start_background_work(parts)
         self._https = await serve_api(parts)
-        linux.lock_code()  # When memory is full, the kernel evicts code before it kills a task (decision 0119).
+        linux.lock_code()  # Under memory pressure, the kernel evicts code before it kills a task (decision 0119).
         reporter = self._report_started(parts)
         parts.service.problems.add_checks(self._problems_of_reload, self._settings_check.problems)
         parts.background.start(self._settings_check.run())
@@ -250,7 +252,7 @@ class Daemon:
             if opened is None:
                 return None
             store, loaded = opened
-        state.claim_for(config.node.cluster)  # Only now, because a shared database may have refused the name.
+        state.claim_for(config.node.cluster)  # Not earlier, because a shared database may reject the name.
         store_id = store.store_id if store is not None else bytes.fromhex(identity.store_id)
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
         socket_gid = await users.group_id(config.api.socket_group)
@@ -297,10 +299,10 @@ class Daemon:
         parts.background.start(reporter.run())
         return reporter
 
-    # -- While it runs -------------------------------------------------------------------------------------------------
+    # -- Running -------------------------------------------------------------------------------------------------------
 
     async def _until_stopped(self, parts: Parts, reporter: SystemdReporter) -> int:
-        """Wait until the node ends or the daemon is stopped, then shut down gracefully. Returns the exit code."""
+        """Wait until the node exits or the daemon is stopped, then shut down gracefully. Return the exit code."""
         shell = parts.shell
         work = parts.resources.work
         shell.exited.add_done_callback(lambda _: self._stop_wanted.set())
@@ -321,18 +323,18 @@ class Daemon:
             if not await wait_until_stopped(shell, work, reporter, grace_s, longest_s):
                 log("error", "some tasks did not end in time")
                 return 1
-        shell.subscriptions.close()  # Clients that wait for tasks get an answer before the socket closes.
+        shell.subscriptions.close()  # Waiting clients get a response before the socket closes.
         status, reason = shell.exited.result()
         log("error" if status else "info", "stopped", reason=reason)
         return status
 
     async def _hurry_when_wanted(self, shell: Shell) -> None:
-        """At a second Ctrl-C or TERM, stop waiting for running tasks and their files."""
+        """On a second Ctrl-C or SIGTERM, stop waiting for running tasks and their files."""
         await self._hurry_wanted.wait()
         shell.post_event(ev.StopHurried("its worker was told a second time to stop"))
 
     async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """Reload at each SIGHUP. Runs until cancelled."""
+        """Reload on each SIGHUP, until canceled."""
         while True:
             await self._reload_wanted.wait()
             self._reload_wanted.clear()
@@ -341,7 +343,7 @@ class Daemon:
     async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> Reloaded:
         """Reload for `taskd reload`, and return the errors and the settings that need a restart.
 
-        The reload continues if the client leaves.
+        The reload continues if the client disconnects.
         """
         await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
         problems = self._problems_of_reload() + self._settings_check.errors()
@@ -356,8 +358,7 @@ class Daemon:
         return [*self._reload_problems, *self._key_disk.problems(), *self._settings_disk.problems()]
 
     async def _reload(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """Read the keys, the certificate, the settings and the handlers again. If a disk hangs, another reload follows
-        its recovery."""
+        """Reload the keys, certificate, settings and handlers. If a disk hangs, reload again once it recovers."""
         reporter.reloading()
         parts.audit.close()  # For log rotation: the next line opens the file again.
         found = await asyncio.gather(
@@ -369,12 +370,12 @@ class Daemon:
             work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
             await work.check_settings()
             work.report_offer()
-            if not self._settings_disk.problems():  # The import of the handlers would probably hang too.
+            if not self._settings_disk.problems():  # Importing the handlers would probably hang too.
                 await work.reload_handlers()
         reporter.reloaded()
 
     async def _reload_certificate(self) -> Problem | None:
-        """Reload the HTTPS certificate, and return the problem if it is unusable. Https reports a disk that hangs."""
+        """Reload the HTTPS certificate and return the problem if it is unusable. HttpsServer reports a hung disk."""
         try:
             if self._https is not None:
                 await self._https.reload()
@@ -441,7 +442,7 @@ def _reload_failed(text: str, error: Exception) -> Problem:
 
 
 def check_host_name(name: str) -> None:
-    """Raises ConfigError if other nodes would reject this name as a node name, or as the label `host`."""
+    """Raise ConfigError if other nodes would reject this as a node name or as the `host` label."""
     if not is_printable(name):
         raise ConfigError(
             f"the host name {name!a} has unprintable characters, and other nodes would reject it. "
@@ -450,5 +451,5 @@ def check_host_name(name: str) -> None:
 
 
 def name_of(config: Config) -> str:
-    """The name of this node for users."""
+    """Return the configured node name, or else the host name."""
     return config.node.name or socket.gethostname()

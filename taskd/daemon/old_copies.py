@@ -1,12 +1,12 @@
-"""Frees the room of old copies in the file store of one scheduler, by what its own database says.
+"""Garbage-collects superseded snapshots in a scheduler's file store, based on its local database.
 
-An archive that only older copies name is marked as spare, and one that no row names is marked as expired. Schedulers do
-not fetch marked archives from each other, and the file process deletes them as soon as it needs their room. Any use
-removes a mark. Otherwise an expired archive is deleted after UNUSED_S.
+An archive referenced only by older snapshots is marked spare, and one that no row references is marked expired.
+Schedulers do not fetch marked archives from each other, and the file server deletes them as soon as it needs the space.
+Any use clears a mark. Otherwise an expired archive is deleted after UNUSED_S.
 
-A *copy* is a checkpoint of the directory of a task with `resume`. It consists of several archives, one of which is its
-index. A *mark* is a special time of last use: SPARE_UTC or EXPIRED_UTC. An archive is *settled* when no worker's report
-that names it can still arrive; only then may it be marked.
+A snapshot consists of several archives, one of which is its index. A mark is a sentinel last-use time: SPARE_UTC or
+EXPIRED_UTC. An archive may be marked only once it is settled, meaning that no worker report that references it can
+still arrive.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ ROWS_AT_ONCE = 100
 
 @dataclass
 class _Verdicts:
-    """What the rows that were read say about the archives of copies."""
+    """How the task rows read so far use snapshot archives."""
 
-    settled: set[str] = field(default_factory=set)  # No report that names these is still to come.
+    settled: set[str] = field(default_factory=set)  # No report that references these can still arrive.
     needed: set[str] = field(default_factory=set)
     spare: set[str] = field(default_factory=set)
-    superseded: set[str] = field(default_factory=set)  # A retry has inherited these, and has a newer state.
-    # For an archive: the indexes of the copies with it that finished tasks and arrays keep for later tasks.
+    superseded: set[str] = field(default_factory=set)  # Inherited by a retry that now has a newer snapshot.
+    # Archive -> indexes of the snapshots that contain it and that finished tasks and arrays keep for later tasks.
     left_in: dict[str, set[str]] = field(default_factory=dict)
 
     def add(self, row: TaskRow) -> NamedArchives:
-        """Record which archives a task needs and which are spare, and return all that it names.
+        """Record which of a task's archives are needed and which are spare, and return all that it references.
 
-        An unfinished task needs its newest copies. A finished task or an array keeps them only until a retry supersedes
-        them.
+        An unfinished task needs its newest snapshots. A finished task or an array keeps them only until a retry
+        supersedes them.
         """
         named = archives_of_task(row)
         self.needed |= named.needed
@@ -59,7 +59,7 @@ class _Verdicts:
         return named
 
     def is_needed(self, name: str) -> bool:
-        """Whether a task needs the archive, or has left it for a retry in a copy that is not superseded yet."""
+        """Whether a task needs the archive, or keeps it for a retry in a snapshot that is not yet superseded."""
         return name in self.needed or not self.superseded.issuperset(self.left_in.get(name, ()))
 
     def mark_for(self, name: str) -> float | None:
@@ -70,12 +70,12 @@ class _Verdicts:
 
 
 class OldCopies:
-    """Marks and deletes the archives of old copies. `deleting` is held while an archive is deleted."""
+    """Marks and deletes the archives of superseded snapshots. `deletion_lock` is held during each deletion."""
 
     def __init__(self, deleting: asyncio.Lock) -> None:
         self._deleting = deleting
-        self._copy_ids: dict[str, CopyId | None] = {}  # for each stored archive; None unless it can become old
-        self._other_tasks: dict[str, bytes] = {}  # for an archive: a task that names it, and has not sent it
+        self._copy_ids: dict[str, CopyId | None] = {}  # per stored archive; None if it cannot be superseded
+        self._other_tasks: dict[str, bytes] = {}  # archive -> a task that references it but did not upload it
         self._expired_at: dict[str, float] = {}  # monotonic
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
@@ -94,7 +94,7 @@ class OldCopies:
         self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
         due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
         to_mark = {name for name in used_utc if verdicts.mark_for(name) not in (None, used_utc[name])}
-        # Only archives that are about to be marked or deleted are worth a search of all tasks.
+        # A full scan is only worthwhile for archives that are about to be marked or deleted.
         await self._judge_by_all_tasks(to_mark | due, verdicts, store)
         for name in used_utc:
             mark = verdicts.mark_for(name)
@@ -108,9 +108,9 @@ class OldCopies:
                     await asyncio.to_thread(archives.purge, name)
 
     def _read_archives(self, archives: ArchiveStore) -> dict[str, float]:
-        """List the store, and return the time of last use, or the mark, of each archive that belongs to a copy.
+        """List the store, and return the last-use time or mark of each archive that belongs to a snapshot.
 
-        Also updates which copy each archive belongs to, and forgets archives that are gone.
+        Also refreshes the archive-to-snapshot mapping and drops archives that no longer exist.
         """
         known = self._copy_ids
         found = archives.all()
@@ -119,13 +119,13 @@ class OldCopies:
         return {name: used_utc for name, used_utc, _ in found if self._copy_ids[name] is not None}
 
     async def _judge_by_known_tasks(self, store: Store) -> _Verdicts:
-        """Collect verdicts from the tasks that sent the archives, and from those that earlier searches have found."""
+        """Collect usage from the tasks that uploaded the archives, and from those found by earlier scans."""
         by_task: defaultdict[bytes, dict[str, CopyId]] = defaultdict(dict)
         for name, copy in self._copy_ids.items():
             if copy is not None:
                 by_task[copy.task_id][name] = copy
                 by_task[self._other_tasks.get(name, copy.task_id)][name] = copy
-        verdicts = _Verdicts(settled=set(self._other_tasks))  # Their senders may be purged.
+        verdicts = _Verdicts(settled=set(self._other_tasks))  # The uploading tasks may have been purged.
 
         def read(rows: list[TaskRow]) -> None:
             for row in rows:
@@ -137,16 +137,16 @@ class OldCopies:
         return verdicts
 
     def _judge_by_task(self, row: TaskRow, sent: dict[str, CopyId], verdicts: _Verdicts) -> None:
-        """Add to `verdicts` what one task's row shows about `sent`, the archives that it has sent or names."""
+        """Update `usage` from one task's row. `sent` holds the archives that the task uploaded or references."""
         attempts = decode_record(row.record).attempts
         named = verdicts.add(row)
-        # Older copies are given up only if this store has all archives of the newest ones.
+        # Give up older snapshots only if this store has all archives of the newest ones.
         if named.of_newest <= self._copy_ids.keys():
             verdicts.superseded |= named.superseded
-            verdicts.settled |= named.superseded  # The task that has sent them may be purged.
-        else:  # An older copy is better than none, as long as it has room.
+            verdicts.settled |= named.superseded  # The uploading task may have been purged.
+        else:  # An older snapshot is better than none, as long as there is space for it.
             verdicts.spare.update(sent)
-        # Only the row of a retry shows that a copy is superseded. So it is read for as long as that copy is stored.
+        # Only a retry's row shows that a snapshot is superseded, so keep reading it while that snapshot is stored.
         is_done = row.state == SUCCEEDED and self._copy_ids.keys().isdisjoint(named.superseded)
         for name, copy in sent.items():
             if copy.task_id == row.id and is_settled(copy, attempts):
@@ -155,7 +155,7 @@ class OldCopies:
                 self._copy_ids[name] = None  # The task keeps this archive, so later rounds skip it.
 
     async def _judge_by_all_tasks(self, names: set[str], verdicts: _Verdicts, store: Store) -> None:
-        """Search the whole database for these archives, because retries and other tasks may name them too."""
+        """Scan the whole database for these archives, because retries and other tasks may reference them too."""
         async for row, named in tasks_that_name(names, store, Query()):
             if names.isdisjoint(named):
                 continue

@@ -1,10 +1,10 @@
-"""Notices that a scheduler's database was removed while the scheduler runs.
+"""Detects that a running scheduler's database was removed.
 
-The open files would still take commits, but they are no longer a copy: they vanish with the process.
+The open files would still accept commits, but they no longer count as a replica because they vanish with the process.
 
-If another scheduler has the tasks, this one exits, and copies them at its next start (lost_state.py). So replication
-needs no state for a standby that answers but is not a copy. The only scheduler keeps running, because a backup can
-still be made from its open files.
+If another scheduler has the tasks, this one exits and replicates them at its next start (lost_state.py). Replication
+therefore needs no state for a standby that responds but is not a replica. A sole scheduler keeps running, because its
+open files can still be backed up.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from taskd.util.formats.problem import Problem
 from taskd.util.system.own_thread import in_own_thread
 
 CHECK_S = 1.0
-# A leader waits for so many checks before it trusts a standby, which may have lost its database at the same moment.
+# A leader waits this many checks before trusting a standby, which may have lost its database at the same time.
 LEADER_CHECKS = 5
 ADVICE = (
     "do not stop this scheduler yet: its open files are the only copy of the tasks. On that machine, save them with "
@@ -28,7 +28,7 @@ ADVICE = (
 
 
 class RemovalCheck:
-    """Ends the daemon as soon as another scheduler has its tasks. Until then, the shell refuses all changes."""
+    """Stops the daemon as soon as another scheduler has its tasks. Until then, the shell rejects all changes."""
 
     def __init__(self, store: SQLiteStore, shell: Shell) -> None:
         self._store = store
@@ -43,15 +43,15 @@ class RemovalCheck:
         return [Problem("database", f"{self._text}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:
-        """Check every second whether the database still exists. If not, end the daemon once it has another copy."""
+        """Check every second that the database exists. If not, stop the daemon once another replica exists."""
         shell = self._shell
-        checks = 0  # in a row that have missed the database
+        checks = 0  # consecutive checks that found no database
         while True:
             await asyncio.sleep(CHECK_S)
             try:
                 shell.is_store_removed = await asyncio.wrap_future(in_own_thread(self._store.is_removed))
             except OSError:
-                continue  # No thread can be started, or the disk fails. Commits report a disk that fails.
+                continue  # Out of threads, or a disk error, which commits will report.
             checks = checks + 1 if shell.is_store_removed else 0
             if checks == 1:
                 log("error", self._text)
@@ -59,12 +59,12 @@ class RemovalCheck:
                 shell.store_lost(f"{self._text}. Start this scheduler again: it copies the tasks from the leader")
 
     def _has_other_copy(self, checks: int) -> bool:
-        """Whether another scheduler has all tasks. `checks` is how many checks in a row have missed the database.
+        """Whether another scheduler has all tasks, after `failed_checks` consecutive checks found no database.
 
-        A leader waits for LEADER_CHECKS, because its standby may have lost its database at the same moment.
+        A leader waits for LEADER_CHECKS, because its standby may have lost its database at the same time.
         """
         shell = self._shell
         assert shell.node.scheduler is not None
         if shell.leads:
             return checks >= LEADER_CHECKS and shell.node.scheduler.durability == "replicated"
-        return shell.node.scheduler.is_in_sync  # Until then, the leader may lack commits of ours.
+        return shell.node.scheduler.is_in_sync  # Until then, the leader may be missing our commits.

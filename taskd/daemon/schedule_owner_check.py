@@ -1,7 +1,7 @@
-"""Whether the user behind a schedule still has access to the cluster.
+"""Checks whether a schedule's owner still has access to the cluster.
 
-Only the node where the request came in knows its users and tokens, so the leader asks that node before each run. If the
-node does not answer, the run starts, because a schedule must not depend on one machine.
+Only the node that received the request knows its users and tokens, so the leader queries that node before each run. If
+the node does not respond, the run starts anyway, because a schedule must not depend on one machine.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from taskd.errors import ConfigError, Forbidden, TaskdError
 from taskd.util.system.own_thread import in_own_thread
 
 ACCESS_PATH = "/internal/access"
-ANSWER_S_MAX = 2.0  # Time to wait for the user's node. A run is this late if the node or its user database hangs.
+ANSWER_S_MAX = 2.0  # A run is delayed this long if the user's node or its user database hangs.
 GONE = 410
 
 
 class AccessCheck:
-    """Both sides of the check: the leader asks (`is_access_revoked`), and the user's node answers (`answer`)."""
+    """Both sides of the check: `is_access_revoked` on the leader, and `handle_request` on the user's node."""
 
     def __init__(self, shell: Shell, calls: Calls, tokens: Path, may_connect: Callable[[str], bool]) -> None:
         """`may_connect` returns whether a user of this machine may use the socket."""
@@ -34,10 +34,10 @@ class AccessCheck:
         self._calls = calls
         self._tokens = TokenFile(tokens)
         self._may_connect = may_connect
-        self._lookups = asyncio.Semaphore(2)  # A user database or a disk that hangs must not use up threads.
+        self._lookups = asyncio.Semaphore(2)  # A hung user database or disk must not exhaust threads.
 
     async def is_access_revoked(self, access: Access) -> bool:
-        """Ask the node where a schedule was created whether its user or token has lost access. False without answer."""
+        """Query the node where a schedule was created for whether its user or token lost access. False on failure."""
         request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
         is_own = access.node_id == self._shell.node.info.node_id
         try:
@@ -50,7 +50,7 @@ class AccessCheck:
         return response.status == GONE
 
     async def answer(self, request: ApiRequest) -> ApiResponse:
-        """Answer with the status GONE if this node would reject the caller. Raises Forbidden."""
+        """Respond with status GONE if this node would reject the caller. Raises Forbidden."""
         if request.origin != "scheduler":
             raise Forbidden("only schedulers may ask about the users of a node")
         await self._lookups.acquire()
@@ -66,4 +66,4 @@ class AccessCheck:
             now_utc = self._shell.utc()
             return any(token.id == caller.token and not token.has_expired(now_utc) for token in self._tokens.load())
         except (ConfigError, OSError):
-            return True  # A file that cannot be read has revoked nothing.
+            return True  # An unreadable file does not count as a revocation.

@@ -1,9 +1,9 @@
-"""What this daemon reports to the service manager: ready, its status, alive, reloading, stopping.
+"""Reports the daemon's state to the service manager (sd_notify): readiness, status, watchdog, reload and stop.
 
-Ready is reported as soon as the socket answers, or the daemon has to wait for its key or its database. A missing leader
-is only a status. Alive is reported only while the daemon works, so that a process that is alive but stuck is restarted
-like one that has died. A daemon works if its peers' data arrives and its socket answers. The daemon itself watches its
-child processes (taskd/util/system/hangs.py).
+Ready is reported as soon as the socket responds, or when the daemon has to wait for its key or database. A missing
+leader only affects the status. The watchdog is pinged only while the daemon is healthy, so a stuck process is restarted
+like a dead one. Healthy means that data arrives from peers and the socket responds. The daemon itself watches its child
+processes (taskd/util/system/hangs.py).
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from taskd.worker.state.worker import Worker
 
 STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2
-# Check interval while the daemon is unhealthy. Shorter than the watchdog's, because most problems pass.
+# Check interval while the daemon is unhealthy. Shorter than the watchdog's, because most problems are transient.
 UNWELL_POLL_S = 1.0
 # A peer silent for this many times `peer_timeout_s` means that the daemon is stuck: otherwise it would have closed the
 # connection.
 SILENCE_FACTOR = 3.0
 ANSWER_S_MAX = 10.0
 
-SEND_TIMEOUT_S = 1.0  # The service manager reads at once. If it does not, it must not delay the daemon.
+SEND_TIMEOUT_S = 1.0  # The service manager normally reads immediately, and must never delay the daemon.
 STATUS_CHARS_MAX = 200
 
 _REQUEST = b"GET /healthz HTTP/1.1\r\nHost: taskd\r\nConnection: close\r\n\r\n"
 
 
 class Startup:
-    """Reports a daemon that waits for something before it can open its socket. The wait may take days."""
+    """Reports on a daemon that is waiting, possibly for days, before it can open its socket."""
 
     def __init__(self, notifier: Notifier) -> None:
         self._notifier = notifier
         self._timer: asyncio.TimerHandle | None = None
 
     def waits_for(self, what: str) -> None:
-        """Report ready with the status "waiting for …", and ping the watchdog until `end` is called."""
+        """Report ready with the status "waiting for …", and ping the watchdog until `finish` is called."""
         self._notifier.ready(f"waiting for {what}")
         if self._timer is None:
             self._ping_watchdog()
@@ -60,7 +60,7 @@ class Startup:
 
 
 class SystemdReporter:
-    """Reports one daemon to the service manager."""
+    """Reports a running daemon's state to the service manager."""
 
     def __init__(
         self, notifier: Notifier, service: DaemonService, health_check: HealthCheck, worker: Worker | None
@@ -73,7 +73,7 @@ class SystemdReporter:
         self._trouble = ""
 
     async def run(self) -> None:
-        """Report until cancelled. Returns at once without a service manager."""
+        """Report until canceled. Returns immediately if there is no service manager."""
         if not self._notifier.is_heard:
             return
         self._notifier.ready(self._refresh_status())
@@ -102,11 +102,11 @@ class SystemdReporter:
             await asyncio.sleep(min(every_s, UNWELL_POLL_S) if trouble else every_s)
 
     def reloading(self) -> None:
-        """The settings are being read again. `reloaded` follows."""
+        """Report that a reload started. Must be followed by `reloaded`."""
         self._notifier.reloading()
 
     def reloaded(self) -> None:
-        """The settings were read."""
+        """Report that the reload finished."""
         self._notifier.ready(self._refresh_status())
 
     def stopping(self, within_s: float) -> None:
@@ -122,13 +122,13 @@ class SystemdReporter:
             self._notifier.status(self._status)
 
     def _refresh_status(self) -> str:
-        """Compute the status line, remember it, and return it."""
+        """Recompute, store and return the status line."""
         self._status = status_text(self._service.status(), self._worker)
         return self._status
 
 
 def status_text(view: ClusterView, worker: Worker | None) -> str:
-    """One line for people: roles, leader, tasks, and problems."""
+    """Return a one-line summary of the roles, leader, tasks and problems."""
     parts = [f"{','.join(view.roles)}: {_leadership_text(view)}"]
     if view.by_leader:
         waiting = sum(view.tasks.values()) - view.running
@@ -158,7 +158,7 @@ def _count(count: int, what: str = "task") -> str:
 
 
 class HealthCheck:
-    """Checks whether one daemon works. `silence_s`: for how long the most silent peer has sent nothing."""
+    """Checks the daemon's health. `silence_s` returns how long the quietest peer has been silent."""
 
     def __init__(self, socket: str, silence_s: Callable[[], float], peer_timeout_s: float) -> None:
         self._socket = socket
@@ -166,7 +166,7 @@ class HealthCheck:
         self._silence_s_max = SILENCE_FACTOR * peer_timeout_s
 
     async def why_unhealthy(self) -> str:
-        """What is stuck, in words; empty if everything works."""
+        """Return a description of what is stuck, or "" if the daemon is healthy."""
         silence_s = self._silence_s()
         if silence_s > self._silence_s_max:
             return f"a connected peer was silent for {silence_s:.0f} s"
@@ -175,9 +175,9 @@ class HealthCheck:
         return ""
 
     async def _is_answered(self) -> bool:
-        """Whether the daemon's own API socket answers a request in time.
+        """Whether the daemon's API socket responds to a request in time.
 
-        Any answer is enough, even a refusal: it shows that the request was processed.
+        Any response will do, even a rejection, because it shows that the request was processed.
         """
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
@@ -186,7 +186,7 @@ class HealthCheck:
                     writer.write(_REQUEST)
                     return (await reader.read(1024)).startswith(b"HTTP/1.1 ")
         except BlockingIOError:
-            return True  # Any user can fill the queue of connections. That must not get the daemon killed.
+            return True  # Any user can fill the accept queue, which must not get the daemon killed.
         except (OSError, TimeoutError):
             return False
 
@@ -195,7 +195,7 @@ class HealthCheck:
 
 
 class Notifier:
-    """The connection to the service manager that the environment names, if any."""
+    """Sends sd_notify messages to the socket in NOTIFY_SOCKET, if it is set."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
@@ -207,29 +207,29 @@ class Notifier:
         return self._address is not None
 
     def ready(self, status: str) -> bool:
-        """The daemon serves."""
+        """Report that the daemon is ready."""
         return self._send("READY=1", _status(status))
 
     def reloading(self) -> bool:
-        """The daemon reads its configuration again. `ready` reports the end."""
+        """Report that the daemon is reloading its configuration. Call `ready` when done."""
         now_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000  # Required since systemd 253.
         return self._send("RELOADING=1", f"MONOTONIC_USEC={now_us}")
 
     def stopping(self, status: str, within_s: float | None = None) -> bool:
-        """The daemon stops gracefully, and may need this much time. None: the default of the service manager."""
+        """Report a graceful stop that may take `within_s`. None keeps the service manager's default timeout."""
         more = [] if within_s is None else [f"EXTEND_TIMEOUT_USEC={round(within_s * 1e6)}"]
         return self._send("STOPPING=1", *more, _status(status))
 
     def status(self, status: str) -> bool:
-        """A status text for people."""
+        """Report a human-readable status."""
         return self._send(_status(status))
 
     def watchdog(self) -> bool:
-        """The daemon is alive. To be called at least every `watchdog_s` seconds, unless that is None."""
+        """Ping the watchdog. Must be called at least every `watchdog_s` seconds, unless that is None."""
         return self._send("WATCHDOG=1")
 
     def _send(self, *lines: str) -> bool:
-        """Send a message. Returns whether that worked. Never raises, because the daemon works without messages."""
+        """Send a message and return whether it succeeded. Best effort: never raises."""
         if self._address is None:
             return False
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
@@ -241,14 +241,14 @@ class Notifier:
 
 
 def _address(name: str) -> str | None:
-    """The address of a socket: a path, or with @ in front an abstract name. Other kinds are not supported."""
+    """Parse a socket address: a path, or an abstract name prefixed with @. Other kinds are unsupported."""
     if name.startswith("@"):
         return "\0" + name[1:]
     return name if name.startswith("/") else None
 
 
 def _watchdog_s(environ: Mapping[str, str]) -> float | None:
-    """How often to report that the daemon is alive: half of the time-out. None: not wanted."""
+    """Return the watchdog ping interval (half the timeout), or None if the watchdog is disabled."""
     try:
         period_us = int(environ.get("WATCHDOG_USEC", ""))
         is_ours = int(environ.get("WATCHDOG_PID", os.getpid())) == os.getpid()
@@ -258,6 +258,6 @@ def _watchdog_s(environ: Mapping[str, str]) -> float | None:
 
 
 def _status(text: str) -> str:
-    """The status as one line, so that it cannot contain other sd_notify messages."""
+    """Format the STATUS field on a single line, so that it cannot inject other sd_notify messages."""
     line = "".join(char if char.isprintable() else " " for char in text)
     return f"STATUS={line[:STATUS_CHARS_MAX]}"

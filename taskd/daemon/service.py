@@ -1,4 +1,4 @@
-"""What the API needs from a daemon. This module has the part about this node, and adds the two other parts to it."""
+"""The daemon's implementation of the API's service: the node-level part, combined with the cluster and task parts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ from taskd.schema.cluster import (
 )
 from taskd.store.base import Store
 
-# During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
+# During a failover, reads wait for the next leader because the local replica may be incomplete.
 READ_WAIT_S = 1.0
 DISK_CHECK_S = 1.0
 
@@ -85,7 +85,7 @@ class DaemonService:
         backups: Backups | None,
         work: WorkerRunners | None,
     ) -> None:
-        """`backups`: None without an SQLite database. `work`: None if this node is not a worker."""
+        """`backups` is None without a SQLite database. `runners` is None if this node is not a worker."""
         peers = shell.mesh.peers
         supervisor = work.supervisor if work is not None else None
         self._shell = shell
@@ -136,9 +136,9 @@ class DaemonService:
         return await self._relay.ask(request)
 
     async def own_reads(self) -> OwnReads:
-        """Which reads this node may answer from its own database, instead of relaying them to the leader.
+        """Return which reads this node may serve from its local database instead of relaying them to the leader.
 
-        If the leader was lost just now, this waits a moment for the next one, because our copy may be incomplete.
+        If the leader was just lost, wait briefly for the next one, because the local replica may be incomplete.
         """
         shell = self._shell
         if shell.store is None:
@@ -161,11 +161,11 @@ class DaemonService:
         self._audit_log.record(request, response, self.now_utc())
 
     def key_ids(self) -> list[str]:
-        """The ids of the accepted cluster keys, the current one first."""
+        """Return the IDs of the accepted cluster keys, current key first."""
         return self._scheduler.signer.key_ids()
 
     def digests(self, text: str) -> list[bytes]:
-        """Keyed hashes of a text, one for each accepted cluster key. Only schedulers can compute them."""
+        """Return keyed hashes of `text`, one per accepted cluster key. Only schedulers can compute them."""
         return self._scheduler.signer.digests(text)
 
     async def is_access_revoked(self, access: Access, /) -> bool:
@@ -180,10 +180,10 @@ class DaemonService:
         return view.with_problems(self.problems.current())
 
     def moved_ports(self) -> tuple[MovedPort, ...]:
-        """The ports that this scheduler has taken because the usual ones were in use.
+        """Return the ports that this scheduler picked because the default ones were in use.
 
-        This is a note and not a problem, because two schedulers on one machine work well. A port that does harm causes
-        a problem of its own.
+        This is informational rather than a problem, because two schedulers can share a machine. A port that causes harm
+        is reported separately.
         """
         listeners = (self._shell.mesh, self._files.process)
         return tuple(MovedPort(self._node.info.name, it.taken_port, it.port) for it in listeners if it.taken_port)
@@ -232,7 +232,7 @@ class DaemonService:
 
     @cached_property
     def archive_retention(self) -> ArchiveRetention:
-        """The part that deletes archives from the file store. Only a scheduler has one."""
+        """The component that deletes archives from the file store. Schedulers only."""
         return ArchiveRetention(self._files, self._store, self._scheduler.metadata)
 
     async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
@@ -251,7 +251,7 @@ class DaemonService:
         return await self._files.access.usage()
 
     async def watch_disk(self) -> None:
-        """Check every second whether the disk has enough space for new tasks, until cancelled."""
+        """Check every second whether the disk has enough space for new tasks, until canceled."""
         while True:
             self.check_free_space()
             await asyncio.sleep(DISK_CHECK_S)

@@ -1,6 +1,6 @@
-"""Compares the settings that a daemon uses with those that it would read now.
+"""Detects drift between the daemon's active settings and its configuration file.
 
-A difference is listed, and not applied: the file may be half edited, and a reload also replaces the handlers.
+Differences are reported but not applied, because the file may be half edited and a reload also replaces the handlers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from taskd.util.system.named_path import NamedPath
 
 CHECK_S = 8.0
 INVALID = "the configuration is not valid; the old one stays in use"
-# The sections and keys that only one role uses. The daemons of one machine share a file, and restart separately.
+# Sections and keys that only one role uses. Daemons on the same machine share a file but restart separately.
 _USED_BY: dict[str, Role] = {
     "worker.": "worker",
     "scheduler.": "scheduler",
@@ -26,21 +26,21 @@ _USED_BY: dict[str, Role] = {
 
 
 def settings_disk() -> NamedPath:
-    """A new guard that reads the settings in a thread, and reports a problem if their disk hangs."""
+    """Create a guard that reads the settings in a thread and reports a problem if their disk hangs."""
     return NamedPath("the settings or of [worker] handler_path", "the settings cannot be read")
 
 
 def invalid_file_problem(text: str, error: Exception) -> Problem:
-    """The problem of a file with which the daemon would not start again."""
+    """Build the problem for an invalid file that would prevent the daemon from restarting."""
     return Problem("configuration", text, "correct it there, then: taskd reload", subject=text, detail=str(error))
 
 
 class SettingsCheck:
-    """The differences between a daemon and its file.
+    """Tracks differences between a daemon's active settings and its configuration file.
 
     Args:
-        started_with: The settings at the start of the process.
-        read: Reads the settings. It may block, and raises TaskdError or OSError.
+        initial_config: The settings at process start.
+        read: Reads the settings. May block, and raises TaskdError or OSError.
     """
 
     def __init__(self, roles: tuple[Role, ...], started_with: Config, read: Callable[[], Config]) -> None:
@@ -62,7 +62,7 @@ class SettingsCheck:
         return [*self._listed_problems, *self._disk.problems()]
 
     def errors(self) -> list[Problem]:
-        """The problem of settings that cannot be read, if there is one."""
+        """Return the problem for unreadable settings, if there is one."""
         return [problem for problem in self._listed_problems if problem.subject == INVALID]
 
     def reloaded(self, config: Config) -> None:
@@ -71,11 +71,11 @@ class SettingsCheck:
         self._listed_problems = self._last_found = self._differences(config)
 
     def reload_failed(self, error: Exception) -> None:
-        """List at once that a reload could not read the settings."""
+        """Immediately report that a reload could not read the settings."""
         self._listed_problems = self._last_found = [invalid_file_problem(INVALID, error)]
 
     async def run(self) -> None:
-        """Read the settings again and again, until cancelled."""
+        """Poll the settings until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
             try:
@@ -84,13 +84,13 @@ class SettingsCheck:
                 continue
             except (TaskdError, OSError) as error:
                 found = [invalid_file_problem(INVALID, error)]
-            # A difference is listed when it is found twice, because a reload or a restart usually follows a change.
+            # Debounce: report a difference only when seen twice, because a reload or restart usually follows a change.
             earlier = {problem.subject for problem in self._last_found}
             self._listed_problems = [problem for problem in found if problem.subject in earlier]
             self._last_found = found
 
     def _differences(self, config: Config) -> list[Problem]:
-        """The problems to list if `config` has changes that wait for a restart, or for a reload."""
+        """Return problems for the changes in `config` that need a restart or a reload."""
         found = []
         _, restart_keys = changes(self._started_with, config)
         if keys := self._relevant(restart_keys):
@@ -103,6 +103,6 @@ class SettingsCheck:
         return found
 
     def _relevant(self, keys: list[str]) -> list[str]:
-        """The keys that matter to the roles of this daemon."""
+        """Filter `keys` to those that this daemon's roles use."""
         unused = tuple(start for start, role in _USED_BY.items() if role not in self._roles)
         return [key for key in keys if not key.startswith(unused)]

@@ -1,8 +1,7 @@
-"""The shell around the pure node: it passes events to the node, and carries out the node's effects once per turn of the
-event loop.
+"""The I/O shell around the pure node: feeds it events and executes its effects once per event loop iteration.
 
-Everything that happens in one turn is collected: one commit, one write per peer, one wake-up. A bug in the node or in
-an effect ends the process before anything else is sent. The next process continues from the disk.
+Everything in one iteration is batched into one commit, one write per peer, and one wake-up. A bug in the node or in an
+effect exits the process before anything else is sent. The next process recovers from disk.
 """
 
 from __future__ import annotations
@@ -37,13 +36,14 @@ from taskd.worker.journal.journal import Journal
 from taskd.worker.runner.runner import Runner
 
 CLOCK_CHECK_S = 0.5
-# If UTC moves by more than this against the monotonic clock, the clock was set. The node's time can be wrong by this
-# much, so it is less than a result takes to reach a client. Otherwise an attempt could seem to end in the future.
+# If UTC shifts by more than this against the monotonic clock, the clock was stepped. The node's time can be off by this
+# much, so it must be less than a result takes to reach a client. Otherwise an attempt could appear to finish in the
+# future.
 CLOCK_STEP_S = 0.001
 CLOCK_READINGS = 3
 STALL_S = 1.25  # The default for `stall_s` of Shell.
 COMMIT_RETRY_S = 0.5
-AWAY_S = 2.0  # A shared database that takes longer for a commit counts as unavailable.
+AWAY_S = 2.0  # A shared database that takes longer to commit counts as unavailable.
 # If no leader has acknowledged outcomes for this long, the journal is synced, so that they survive a machine crash.
 JOURNAL_SYNC_S = 0.5
 
@@ -53,15 +53,17 @@ _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
 
 
 class Answered(Struct, frozen=True):
-    """The answer to a call, and the durability of its change: "local", "replicated", or empty without a change."""
+    """The result of a call, and the durability of its change: "local", "replicated", or "" if nothing changed."""
 
     value: Any
     durability: str
 
 
 class Shell:
-    """Connects one Node to the outside world. It owns the clock, the commit in progress, and the calls that wait for an
-    answer. Events are accepted from the start, but effects are carried out only after `connect`."""
+    """Connects a Node to the outside world. Owns the clock, the commit in progress, and the pending calls.
+
+    Events are accepted from the start, but effects are executed only after `connect`.
+    """
 
     def __init__(
         self,
@@ -77,8 +79,8 @@ class Shell:
         """A scheduler needs `store`. A worker needs `journal` and `runner`.
 
         Args:
-            stall_s: After a longer pause of this process, the node checks its peers before it decides anything. This is
-                half of the time after which peers give up on a silent node.
+            stall_s: After a longer pause of this process, the node checks its peers before making decisions. This is
+                half the timeout after which peers give up on a silent node.
         """
         self.node = node
         self.subscriptions = subscriptions
@@ -90,15 +92,15 @@ class Shell:
         self.term: Term | None = None
         self.leaderless_since = monotonic()  # only valid while there is no leader
         self.is_stopping = False
-        self.newest_id = NO_ID  # the greatest id in the store
+        self.newest_id = NO_ID  # the greatest ID in the store
         self._stall_s = stall_s
         self.loop_lag = Histogram()
         self.commit_seconds = Histogram()
         self.exited: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
         self._loop = asyncio.get_running_loop()
-        self._alive_at = float("inf")  # when the event loop last showed that it runs; checked once it has started
+        self._alive_at = float("inf")  # when the event loop was last seen running; infinite until `run` starts
         self._is_broken = False
-        self._turn_is_due = True  # `connect` schedules the first turn.
+        self._turn_is_due = True  # `connect` schedules the first flush.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
@@ -107,8 +109,8 @@ class Shell:
         self._last_call = 0
         self._commit_started_at: float | None = None  # when the commit in progress started
         self._late_commit_ended_at: float | None = None
-        self.lacks_room = False  # The commit in progress waits for free space on the disk.
-        self.is_store_removed = False  # The files of the database are gone, so commits are not durable.
+        self.lacks_room = False  # The commit in progress is waiting for disk space.
+        self.is_store_removed = False  # The database files are gone, so commits are not durable.
         self._journal_fails = False
         self._unwritten_ends: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
@@ -119,7 +121,7 @@ class Shell:
         self._clock_jumps = ClockJumps(self._utc_offset_s)
 
     def connect(self, handlers: EffectHandlers) -> None:
-        """Add the effect handlers of the parts that are built on this shell, and start to carry out effects.
+        """Add the effect handlers of the components built on this shell, and start executing effects.
 
         Raises:
             AssertionError: An effect that this node can request has no handler, or has two.
@@ -132,7 +134,7 @@ class Shell:
         self._loop.call_soon(self._turn)
 
     def _own_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
-        """The table of the effects that the shell carries out itself. `connect` adds the others."""
+        """Return the handlers for the effects that the shell executes itself. `connect` adds the others."""
         subscriptions = self.subscriptions
         handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
             fx.Send: self._send_with_failpoints if os.environ.get(failpoints.VARIABLE) else self._send,
@@ -162,10 +164,10 @@ class Shell:
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
         return handlers
 
-    # -- In ------------------------------------------------------------------------------------------------------------
+    # -- Events --------------------------------------------------------------------------------------------------------
 
     def post_event(self, event: ev.Event) -> None:
-        """Pass an event to the node. Its effects are carried out before the loop waits again.
+        """Pass an event to the node. Its effects are executed before the loop waits again.
 
         If this process was paused for longer than `stall_s`, the node gets the event Stalled first.
         """
@@ -188,17 +190,19 @@ class Shell:
             self._loop.call_soon(self._turn)
 
     def store_lost(self, reason: str) -> None:
-        """End the daemon, because the store can no longer write."""
+        """Exit the daemon because the store can no longer write."""
         self._exit(1, reason)
 
     def stop(self, grace_s: float, *, keeps_tasks: bool) -> None:
-        """Stop gracefully. `exited` is set afterwards. `keeps_tasks`: this daemon starts again at once."""
+        """Stop gracefully, then set `exited`. `keeps_tasks` means that the daemon is about to restart."""
         self.is_stopping = True
         self.post_event(ev.StopRequested(grace_s, keeps_tasks))
 
     async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
-        """Post the event that `make` builds from a call number, and wait for the node's Reply.
-        Raises the TaskdError in the reply, Stopping, or Unavailable while the leader's database is removed."""
+        """Post the event that `make_event` builds from a call ID, and wait for the node's Reply.
+
+        Raises the TaskdError in the reply, Stopping, or Unavailable while the leader's database is removed.
+        """
         if self.exited.done():
             raise Stopping()
         self._last_call += 1
@@ -220,11 +224,11 @@ class Shell:
         return self.node.scheduler is not None and self.leader == self.node.info.node_id
 
     def problems(self) -> list[Problem]:
-        """The problem to report if this machine's clock has jumped."""
+        """Return a problem if this machine's clock has jumped."""
         return self._clock_jumps.problems(self._utc_offset_s, monotonic())
 
     def utc(self) -> float:
-        """UTC as the node knows it."""
+        """Return the current UTC time according to the node's clock."""
         return monotonic() + self._utc_offset_s
 
     def _on_read(self, event: ev.Event) -> None:
@@ -235,24 +239,24 @@ class Shell:
 
     @property
     def is_commit_late(self) -> bool:
-        """Whether the commit in progress takes long. No task is sent to a worker meanwhile."""
+        """Whether the commit in progress is slow. No tasks are dispatched in the meantime."""
         return self._commit_started_at is not None and monotonic() - self._commit_started_at > AWAY_S
 
     @property
     def was_commit_late(self) -> bool:
-        """Whether a commit is late, or was until a moment ago. Workers may not have started its tasks yet."""
+        """Whether a commit is or was recently late. Workers may not have started its tasks yet."""
         ended_at = self._late_commit_ended_at
         return self.is_commit_late or (ended_at is not None and monotonic() - ended_at < AWAY_S)
 
     @property
     def is_store_away(self) -> bool:
-        """Whether a shared database does not answer."""
+        """Whether a shared database is not responding."""
         return self.store is not None and self.store.is_shared and self.is_commit_late
 
-    # -- Out -----------------------------------------------------------------------------------------------------------
+    # -- Effects -------------------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
-        """Carry out all effects that the node has collected, and set the timer for its next deadline."""
+        """Execute the node's pending effects, and set the timer for its next deadline."""
         self._turn_is_due = False
         if self._is_broken:
             return
@@ -296,7 +300,7 @@ class Shell:
         name = type(effect.message).__name__
         failpoints.hit(f"send.before.{name}")
         self._send(effect)
-        # The mesh writes at the end of this turn of the loop, uvloop at the end of the next one.
+        # The mesh writes at the end of this loop iteration, and uvloop at the end of the next.
         after = partial(failpoints.hit, f"send.after.{name}")
         self._loop.call_soon(lambda: self._loop.call_soon(lambda: self._loop.call_soon(after)))
 
@@ -317,17 +321,16 @@ class Shell:
             future.set_result(Answered(effect.answer, effect.durability))
 
     def _write_journal(self, journal: Journal, runner: Runner, effect: fx.WriteJournal) -> None:
-        """Append to the worker's journal, and then let the runner release the attempts whose ends are written.
+        """Append to the worker's journal, then let the runner release the attempts whose outcomes were written.
 
-        A failure is only logged. Those attempts are then released after the next successful write.
+        A failure is only logged, and those attempts are released after the next successful write.
         """
         failpoints.hit("journal.before")
         self._unwritten_ends += effect.ended
         try:
             journal.append(effect)
         except (OSError, StoreError) as error:
-            # Outcomes are in memory and on their way to the leader. Only a crash at this moment would cause a second
-            # run.
+            # Outcomes are in memory and on their way to the leader. Only a crash right now would cause a duplicate run.
             if not self._journal_fails:
                 log("error", "the journal cannot be written", reason=str(error))
             self._journal_fails = True
@@ -343,7 +346,7 @@ class Shell:
             self._unsynced_since = monotonic()
 
     def _set_leader(self, effect: fx.Follow) -> None:
-        """Record the new leader, or that there is none, and wake the requests that wait for a change of leaders."""
+        """Record the new leader, or that there is none, and wake the requests that are waiting for a leader change."""
         has_stopped_leading = self.leader == self.node.info.node_id != effect.leader
         if effect.leader is None and self.leader is not None:
             self.leaderless_since = monotonic()
@@ -360,7 +363,7 @@ class Shell:
     # -- Background work -----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Write commits, do reads, watch the clock, and sync the journal, until cancelled."""
+        """Write commits, run reads, watch the clock, and sync the journal, until canceled."""
         self._alive_at = monotonic()
         async with asyncio.TaskGroup() as group:
             if self.store is not None:
@@ -372,7 +375,7 @@ class Shell:
             group.create_task(self._watch_clock())
 
     async def _write_commits(self, store: Store) -> None:
-        """Write the node's commits one at a time, and post the outcome of each as an event. Runs until cancelled."""
+        """Write the node's commits one at a time, and post the outcome of each as an event. Runs until canceled."""
         while True:
             commit = await self._commits.get()
             started_at = time.perf_counter()
@@ -393,7 +396,7 @@ class Shell:
             self._commit_started_at = None
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:
-        """Commit as soon as the disk has enough space and the database answers. Raises StoreError, Overloaded."""
+        """Commit as soon as the disk has enough space and the database responds. Raises StoreError, Overloaded."""
         is_away = False
         while True:
             await self._wait_while_store_is_removed()
@@ -404,7 +407,7 @@ class Shell:
                 if not self.lacks_room:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
                 self.lacks_room = True
-                self._commit_started_at = monotonic()  # The database has answered.
+                self._commit_started_at = monotonic()  # The database responded.
             except StoreUnavailable as error:
                 if not is_away:
                     log("error", "the database is unreachable; running tasks continue", reason=error.message)
@@ -419,8 +422,8 @@ class Shell:
     async def _wait_while_store_is_removed(self) -> None:
         """Delay a commit while the database files are removed, because it would vanish with this process.
 
-        Its effects wait too: no task starts, and workers keep their results. The wait ends if another scheduler
-        connects, because that one needs our commits to copy the tasks. Raises StoreError if the daemon stops.
+        Its effects are delayed too: no task starts, and workers keep their results. The wait ends if another scheduler
+        connects, because it needs our commits to replicate the tasks. Raises StoreError if the daemon stops.
         """
         is_logged = False
         while self.is_store_removed and not any("scheduler" in peer.node.roles for peer in self.mesh.peers()):
@@ -432,7 +435,7 @@ class Shell:
             await asyncio.sleep(COMMIT_RETRY_S)
 
     async def _watch_clock(self) -> None:
-        """Measure the lag of the event loop, and notice pauses of the process and clock changes, until cancelled."""
+        """Measure event loop lag, and detect process pauses and clock changes, until canceled."""
         while True:
             due_at = self._loop.time() + CLOCK_CHECK_S
             await asyncio.sleep(CLOCK_CHECK_S)
@@ -444,16 +447,16 @@ class Shell:
 
     def _read_clock(self) -> None:
         """Measure the offset between UTC and the monotonic clock, and notify the node if it has changed."""
-        # If this process is paused between the two clocks, the difference is too small. So the largest is the best.
+        # A pause between the two clock reads makes the difference too small, so the largest reading is the best.
         offset_s = max(time.time() - monotonic() for _ in range(CLOCK_READINGS))
         if abs(offset_s - self._utc_offset_s) > CLOCK_STEP_S:
             self._utc_offset_s = offset_s
             self.post_event(ev.ClockRead(offset_s))
 
     async def _keep_syncing_journal(self, journal: Journal) -> None:
-        """Sync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgement, until cancelled.
+        """Fsync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment, until canceled.
 
-        Acknowledged outcomes are on the leader's disk, and need no sync here.
+        Acknowledged outcomes are already on the leader's disk.
         """
         worker = self.node.worker
         assert worker is not None
@@ -482,7 +485,7 @@ class Shell:
 
 
 def _effects_of(node: Node) -> set[type[fx.Effect]]:
-    """The effects that a node with these roles can request. A new effect counts for both roles until it is listed."""
+    """Return the effects that a node with these roles can request. Unlisted effects count for both roles."""
     reads = set(fx.Read.__subclasses__())
     # Effects that are defined in other modules never leave the core.
     public = {effect for effect in fx.Effect.__subclasses__() if effect.__module__ == fx.__name__}

@@ -1,6 +1,7 @@
-"""The steps that start a daemon. `main.py` calls them in this order, and an exit stack closes the parts in reverse.
+"""The daemon's startup steps. `main.py` calls them in this order, and an exit stack unwinds them in reverse.
 
-First the disks are opened. Then all parts are constructed and connected. Only then does the daemon use the network.
+On-disk state is opened first, then all components are constructed and connected. Only then does the daemon use the
+network.
 """
 
 from __future__ import annotations
@@ -71,12 +72,12 @@ from taskd.worker.runner.output.output import RUNNING_NAME
 
 RETRY_S = 0.5
 
-# What answers each path below /internal/. A path that ends with "/" stands for all paths that begin with it.
+# Handlers for the paths under /internal/. A path that ends with "/" matches as a prefix.
 _InternalRoutes = dict[str, Callable[[ApiRequest], Awaitable[ApiResponse]]]
 
 
 class Background:
-    """Coroutines that run in the background until the daemon stops. Calls of other nodes run in `group`."""
+    """Coroutines that run until the daemon stops. Calls from other nodes run directly in `group`."""
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self.group = group
@@ -84,13 +85,13 @@ class Background:
 
     @classmethod
     async def opened(cls, stack: AsyncExitStack) -> Background:
-        """Create a Background that belongs to `stack`. When that closes, all coroutines are cancelled and awaited."""
+        """Create an instance tied to `stack`. When the stack closes, all coroutines are canceled and awaited."""
         background = cls(await stack.enter_async_context(asyncio.TaskGroup()))
         stack.callback(lambda: [task.cancel() for task in background._tasks])
         return background
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a coroutine. If it raises an error, the daemon ends."""
+        """Run a coroutine in the background. If it raises, the daemon exits."""
         task = self.group.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -99,23 +100,23 @@ class Background:
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """What a daemon has opened on its machine before its node exists."""
+    """The local resources that a daemon opens before it creates its node."""
 
-    stack: AsyncExitStack  # closes all parts
-    config: Config  # as it was at the start of the process
+    stack: AsyncExitStack  # closes all components
+    config: Config  # as of process start
     state: StateDirectory
     socket: str  # the path of the API socket
     info: NodeInfo
     users: UserDirectory
     files: Files
-    store: Store | None  # None: this node is not a scheduler
+    store: Store | None  # None if this node is not a scheduler
     loaded: ev.Loaded | None  # the content of `store`
-    work: WorkerRunners | None  # None: this node is not a worker
+    work: WorkerRunners | None  # None if this node is not a worker
 
 
 @dataclass(frozen=True, kw_only=True)
 class Parts:
-    """The connected parts of a daemon."""
+    """A daemon's connected components."""
 
     resources: Resources
     background: Background
@@ -131,7 +132,7 @@ class Parts:
 async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: Startup) -> UserDirectory | None:
     """Wait until the user directory (for example LDAP) has resolved the users and groups that the daemon needs.
 
-    The lookups fill the cache of the returned directory, so that they cannot fail later. Returns None if the daemon is
+    The lookups warm the returned directory's cache, so that they cannot fail later. Returns None if the daemon is
     stopped first.
     """
     users = UserDirectory()
@@ -154,7 +155,7 @@ async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: St
     return None
 
 
-# -- A scheduler's database --------------------------------------------------------------------------------------------
+# -- Scheduler database ------------------------------------------------------------------------------------------------
 
 
 async def open_store(
@@ -166,8 +167,10 @@ async def open_store(
     *,
     startup: Startup,
 ) -> tuple[Store, ev.Loaded] | None:
-    """Open the database as soon as its disk has enough space, or its server answers, and read what a scheduler needs
-    at start. Returns None if the daemon is stopped first. Raises StoreError, StateOfOtherCluster."""
+    """Open and load the database, retrying while its disk is full or its server is unreachable.
+
+    Returns None if the daemon is stopped first. Raises StoreError, StateOfOtherCluster.
+    """
     is_logged = False
     while not stop_wanted.is_set():
         try:
@@ -193,12 +196,12 @@ async def open_store(
 
 
 async def _open_shared(stack: AsyncExitStack, config: Config, identity: Identity) -> Store:
-    """The PostgreSQL database of all schedulers. Raises StoreUnavailable, StoreError, StateOfOtherCluster."""
+    """Open the shared PostgreSQL database. Raises StoreUnavailable, StoreError, StateOfOtherCluster."""
     try:
         from taskd.store.postgres.store import PostgresStore  # noqa: PLC0415  # asyncpg is optional
     except ModuleNotFoundError as error:
         raise StoreError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
-    # This store id is the same at each start, and differs from that of every other node, even in other clusters.
+    # This store ID is stable across restarts and unique among nodes, even across clusters.
     own = blake2b(f"{identity.node_id} {identity.first_start}".encode(), digest_size=16)
     store = PostgresStore(config.store.url, own.digest())
     stack.callback(store.close)
@@ -207,7 +210,7 @@ async def _open_shared(stack: AsyncExitStack, config: Config, identity: Identity
     return store
 
 
-# -- A worker's runners and journal ------------------------------------------------------------------------------------
+# -- Worker runners and journal ----------------------------------------------------------------------------------------
 
 
 async def start_worker(
@@ -231,7 +234,7 @@ async def start_worker(
     stack.callback(journal.close)
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
-    elif journal.is_new and (directory / RUNNING_NAME).exists():  # Each start makes that directory, after the journal.
+    elif journal.is_new and (directory / RUNNING_NAME).exists():  # Each start creates that directory after the journal.
         log(
             "error",
             "the journal is missing or empty: results that had not reached a leader are lost",
@@ -255,14 +258,14 @@ async def start_worker(
     return work
 
 
-# -- The node, and the parts around it ---------------------------------------------------------------------------------
+# -- The node and its components ---------------------------------------------------------------------------------------
 
 
 async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Parts:
-    """Construct the parts and connect them. Nothing is sent or received yet.
+    """Construct and connect the components. Nothing is sent or received yet.
 
     Args:
-        is_founder: This process has made the cluster key, so no other scheduler can exist.
+        is_founder: This process created the cluster key, so no other scheduler can exist.
     """
     stack = resources.stack
     config = resources.config
@@ -278,7 +281,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         calls.on_message(node_id, message, key_role)
 
     def standing() -> Standing:
-        """Whether this node leads or may lead. The mesh reports that to nodes of another version."""
+        """Return whether this node leads or may lead. The mesh reports this to nodes that run another version."""
         return Standing(shell.node.leads_or_claims, shell.node.may_lead)
 
     mesh = Mesh(
@@ -290,11 +293,11 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         heartbeat_s=network.heartbeat_s,
         peer_timeout_s=network.peer_timeout_s,
         redial_max_s=network.redial_max_s,
-        random=Random(),  # noqa: S311  # jitter, no secret
+        random=Random(),  # noqa: S311 # jitter, not a secret
         on_event=on_event,
         on_call=on_call,
         log=log,
-        # A worker's tasks continue after an error too, so peers expect it back unless it stops for good.
+        # A worker's tasks survive a daemon crash, so peers expect it back unless it stops permanently.
         is_expected_back=resources.work is not None,
         standing=standing,
     )
@@ -306,7 +309,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     service = _open_service(resources, shell, calls, audit)
 
     async def start_scheduled(run: ScheduledRun) -> None:
-        """Submit a due run of a schedule, and notify the node if the run was left out."""
+        """Submit a due run of a schedule, and notify the node if the run was skipped."""
         left_out = await start_run(run, service.api)
         if left_out is not None:
             shell.post_event(left_out)
@@ -316,7 +319,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         state_loss = StateLossCheck(resources.state.of("scheduler"), shell.node.scheduler.outbox)
         service.problems.add_checks(state_loss.problems)
         background.start(state_loss.run())
-        stack.callback(state_loss.write_marker)  # The daemon may stop directly after its first commit.
+        stack.callback(state_loss.write_marker)  # The daemon may stop right after its first commit.
     if resources.work is not None:
         resources.work.connect(shell.post_event)
         resources.work.inputs.connect(lambda request: dispatch(request, service.api))
@@ -336,7 +339,7 @@ def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
     resources.stack.callback(subscriptions.close)
     settings = scheduler_settings(config) if resources.store is not None else None
     offer = work.offer() if work is not None else None
-    random = Random()  # noqa: S311  # jitter, no secret
+    random = Random()  # noqa: S311 # jitter, not a secret
     node = Node(
         resources.info,
         random,
@@ -360,7 +363,7 @@ def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
 
 
 def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: AuditLog) -> DaemonService:
-    """Construct the service behind the API, and let it answer the calls of other nodes."""
+    """Construct the service behind the API, and register it to handle calls from other nodes."""
     config = resources.config
     store = resources.store
     work = resources.work
@@ -419,7 +422,7 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
 
 
 async def _answer_node(request: ApiRequest, internal_routes: _InternalRoutes, service: DaemonService) -> ApiResponse:
-    """Answer another node: a request of the leader, or a relayed request if this node leads."""
+    """Handle a peer's request: an internal one from the leader, or a relayed one if this node is the leader."""
     for path, answer in internal_routes.items():
         matches = request.path.startswith(path) if path.endswith("/") else request.path == path
         if matches:
@@ -438,7 +441,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
     if scheduler is None or store is None or loaded is None:
         return
     if isinstance(store, SQLiteStore):
-        store.watch_writer(shell.store_lost)  # The daemon ends at once, without waiting for a commit that would fail.
+        store.watch_writer(shell.store_lost)  # Exit immediately instead of waiting for a commit to fail.
     shell.newest_id = loaded.newest_id
     shell.post_event(loaded)
     shell.post_event(ev.DiallingChanged(is_dialling=True))
@@ -448,7 +451,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
-    """The settings that a leader's decisions depend on. All but two have the same names in the file."""
+    """Extract the settings that the leader's decisions depend on. All but two have the same name in the file."""
     given = asdict(config.scheduler)
     same = {name: given[name] for name in SchedulerSettings.__struct_fields__ if name in given}
     finished_age_max_s = config.scheduler.finished_age_max
@@ -490,9 +493,9 @@ async def join_cluster(parts: Parts) -> None:
 
 
 async def _report_first_answers(shell: Shell, mesh: Mesh, scheduler: Scheduler) -> None:
-    """Notify the scheduler when the first attempts to reach the other schedulers are over.
+    """Notify the scheduler once the initial attempts to reach the other schedulers have finished.
 
-    It does not claim leadership before that, because an existing leader may only be slow to answer.
+    It does not claim leadership before then, because an existing leader may just be slow to respond.
     """
     others = scheduler.nodes.away(shell.utc(), present=(scheduler.node.node_id,))
     await mesh.wait_for_first_answers([row.node_id for row in others])
@@ -524,7 +527,7 @@ def start_background_work(parts: Parts) -> None:
         start(work.software.watch(work.report_offer))
         start(work.services.watch())
         start(work.availability.watch(shell, work.offer))
-        # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
+        # Load handlers in the background: a module may hang, and the service manager would time the daemon out.
         start(work.pool.load(work.on_handlers_changed))
     start(parts.service.problems.run(parts.mesh.report_problems))
     if store is None:
@@ -551,7 +554,7 @@ def start_background_work(parts: Parts) -> None:
 
 
 async def serve_api(parts: Parts) -> Https | None:
-    """Answer clients on the socket and, if it is configured, over HTTPS. Raises ConfigError."""
+    """Serve clients on the Unix socket and, if configured, over HTTPS. Raises ConfigError."""
     stack = parts.resources.stack
     config = parts.resources.config
     api = config.api

@@ -1,8 +1,7 @@
-"""The state directory, its locks, the identity of the node, and the place of its socket. One daemon can use a role's
-directory at a time.
+"""The state directory, its locks, the node's identity, and its socket path.
 
-Locks are flocks that are held while the process lives. The kernel releases them however the process dies, and tasks do
-not inherit them.
+Only one daemon at a time can use a role's directory. The locks are flocks held for the life of the process: the kernel
+releases them however the process dies, and tasks do not inherit them.
 """
 
 from __future__ import annotations
@@ -30,13 +29,16 @@ from taskd.util.formats.values import format_instant, instant_utc
 from taskd.util.system import paths
 from taskd.util.system.private_files import save_private, try_lock
 
-YEAR_2025_S = 1_735_689_600  # Node ids count from here, so that they are short.
+YEAR_2025_S = 1_735_689_600  # The epoch for node IDs, which keeps them short.
 NODE_ID_MAX = (1 << 63) - 1
 
 
 class StateDirectory:
-    """The locked directories of this process's roles. Raises ConfigError if they cannot be used, AlreadyRunning if
-    another daemon uses them, ObsoleteFormat if their state is too old."""
+    """The locked directories of this process's roles.
+
+    Raises ConfigError if they are unusable, AlreadyRunning if another daemon uses them, and ObsoleteFormat if their
+    state is too old.
+    """
 
     def __init__(self, path: Path, roles: Sequence[Role]) -> None:
         refuse_obsolete_state(path)
@@ -56,8 +58,11 @@ class StateDirectory:
 
     @classmethod
     def opened(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
-        """The directory in the settings, or the default one. Also raises ConfigError if the default one is new, and
-        the state of this machine may be in another; StateOfOtherCluster if the settings name another cluster."""
+        """Open the configured state directory, or the default one.
+
+        Also raises ConfigError if the default directory is new and this machine's state may be in another one, and
+        StateOfOtherCluster if the settings specify a different cluster.
+        """
         path = Path(settings.state_dir or paths.places().state)
         cluster_name.refuse_other_cluster(path, settings.cluster)
         if settings.state_dir or not paths.is_of_host(str(path)):
@@ -86,12 +91,11 @@ class StateDirectory:
                 )
 
     def of(self, role: Role) -> Path:
-        """The directory of a role."""
         return self.path / role
 
     @property
     def main(self) -> Path:
-        """The directory with the identity: the scheduler's if this node is one."""
+        """The directory that holds the identity: the scheduler's, if this node is one."""
         return self.of("scheduler" if "scheduler" in self.roles else self.roles[0])
 
     def close(self) -> None:
@@ -126,8 +130,10 @@ class StateDirectory:
 
 
 class Identity(Struct, frozen=True, forbid_unknown_fields=True):
-    """The identity of a node since its first start. `store_id` has 32 hexadecimal digits for a worker. For a scheduler
-    it is in the database, and empty here."""
+    """A node's identity, fixed at its first start.
+
+    `store_id` is 32 hex digits for a worker. For a scheduler it is empty, because the database holds it.
+    """
 
     node_id: Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
     first_start: str  # ISO 8601, UTC
@@ -136,8 +142,10 @@ class Identity(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
-    """The identity in the state directory, or a new one from UTC `now_utc`. `wanted_id` is the requested node id, 0 for
-    any. Raises ConfigError if the directory has another id, or the file is damaged."""
+    """Return the identity in the state directory, or create one from `now_utc`. A `requested_id` of 0 means any.
+
+    Raises ConfigError if the directory has a different ID or the file is corrupt.
+    """
     identity = known_identity(state, now_utc)
     if identity is None:
         identity = _new_identity(state, wanted_id, now_utc)
@@ -153,7 +161,7 @@ def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
 
 
 def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
-    """The identity in the state directory; None if it is new. Raises ConfigError if the file is damaged."""
+    """Return the identity in the state directory, or None if it is new. Raises ConfigError if the file is corrupt."""
     path = state.main / paths.IDENTITY_NAME
     with _as_config_error(path):
         try:
@@ -162,7 +170,7 @@ def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
             return None
     try:
         identity = msgspec.json.decode(raw, type=Identity)
-        instant_utc(identity.first_start, now_utc)  # Raises ValueError if this is not a time.
+        instant_utc(identity.first_start, now_utc)  # Raises ValueError for an invalid timestamp.
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
             f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's id"
@@ -171,7 +179,7 @@ def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
 
 
 def write_identity(state: StateDirectory, identity: Identity | None) -> None:
-    """Set the identity from the next start on; None: a new one. Raises ConfigError."""
+    """Set the identity for the next start. With None, the node gets a new one. Raises ConfigError."""
     path = state.main / paths.IDENTITY_NAME
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
@@ -181,7 +189,7 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
 
 
 def _new_identity(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
-    # Microseconds, because machines that are switched on together must get different ids.
+    # Use microseconds, because machines that are powered on together must get different IDs.
     node_id = wanted_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:
         raise ConfigError(
@@ -213,7 +221,7 @@ class SocketPlace:
 def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
     """Reserve the path for this daemon's socket.
 
-    The socket of a dead daemon is removed. Raises AlreadyRunning if the path is in use, ConfigError if it cannot be
+    A stale socket is removed. Raises AlreadyRunning if the path is in use, ConfigError if it cannot be
     used.
     """
     path = socket_path(settings, roles)
@@ -228,15 +236,15 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
 
 
 def _claim(path: str) -> SocketPlace | None:
-    """Reserve a path and remove the socket of a dead daemon. None if a live daemon uses it."""
+    """Reserve a socket path and remove any stale socket. Return None if a live daemon is using it."""
     with _as_config_error(Path(path)), contextlib.ExitStack() as stack:
-        # Check the lock, not whether the socket answers: a daemon that is still starting does not answer.
+        # Check the lock rather than connecting, because a daemon that is still starting does not respond.
         lock = try_lock(Path(path + ".lock"))
         if lock is None:
             return None
         stack.callback(os.close, lock)
         try:
-            if paths.answers(path):  # A process without a lock listens there.
+            if paths.answers(path):  # A process is listening without holding the lock.
                 return None
         except PermissionError:
             return None
@@ -250,7 +258,7 @@ def _claim(path: str) -> SocketPlace | None:
 
 
 def _holder(path: Path) -> str:
-    """Text that names the process that holds a lock, and its host if it is remote. Empty if they are unknown."""
+    """Describe the process that holds a lock, including its host if remote. Return "" if unknown."""
     try:
         digits, _, host = path.read_text().strip().partition(" ")
     except (OSError, UnicodeDecodeError):
@@ -261,7 +269,7 @@ def _holder(path: Path) -> str:
 
 @contextlib.contextmanager
 def _as_config_error(path: Path) -> Iterator[None]:
-    """Turn an OSError into a ConfigError that names the path."""
+    """Convert an OSError to a ConfigError that includes the path."""
     try:
         yield
     except OSError as error:

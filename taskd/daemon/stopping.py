@@ -1,4 +1,4 @@
-"""The wait of a daemon that was told to stop: for the grace period of its tasks, and then for their files."""
+"""Graceful shutdown: waits for the tasks' grace period, and then for their result uploads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.daemon.worker.runners import WorkerRunners
 from taskd.protocol.messages import AttemptKey, AttemptProgress
 from taskd.util.system.named_path import NamedPath
 
-# Time to stop, after the grace period and after the last delivery of files. Then the process ends in any case.
+# Extra time after the grace period and the last delivery. After that, the process exits regardless.
 STOP_MARGIN_S = 10.0
 CHECK_S = 1.0
 LOG_EVERY_S = 10.0
@@ -29,11 +29,12 @@ TASKS_NAMED_MAX = 3
 async def wait_until_stopped(
     shell: Shell, work: WorkerRunners | None, reporter: SystemdReporter, grace_s: float, longest_grace_s: float
 ) -> bool:
-    """Wait for the end of a node that is stopping. Returns False if it has not ended in time.
+    """Wait for a stopping node to exit. Return False on timeout.
 
-    `grace_s` is the worker's grace period, and `longest_grace_s` that of its tasks, which can be longer with `resume`.
-    The wait is extended while tasks deliver their files and the supervisor, which limits each delivery, answers. If the
-    whole machine shuts down, the tasks are cut short at `hurry_at`, so that no user can delay a shutdown.
+    `grace_s` is the worker's grace period, and `longest_grace_s` is the longest of its tasks, which `resume` can
+    extend. The deadline is extended while tasks are delivering files and the supervisor, which limits each delivery, is
+    responsive. If the whole machine is shutting down, tasks are cut short at `hurry_at`, so that no user can delay a
+    shutdown.
     """
     reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
     hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
@@ -60,7 +61,7 @@ async def wait_until_stopped(
 
 
 async def _is_shutdown_confirmed(systemctl: NamedPath) -> bool:
-    """Run `is_machine_shutting_down` in a thread, with a time limit. False if that fails."""
+    """Run `is_machine_shutting_down` in a thread with a timeout. Return False on failure."""
     try:
         return await asyncio.wait_for(systemctl.run(is_machine_shutting_down), SYSTEMCTL_S_MAX)
     except OSError:  # This includes the timeout.
@@ -68,7 +69,7 @@ async def _is_shutdown_confirmed(systemctl: NamedPath) -> bool:
 
 
 def is_machine_shutting_down() -> bool:
-    """Ask systemd, which sends the same signal at a shutdown as at `systemctl stop`. False if it does not answer."""
+    """Query systemd, which sends the same signal for a shutdown as for `systemctl stop`. False on failure."""
     # Popen would search PATH after its fork, and can block all threads if a disk hangs there.
     if (program := shutil.which("systemctl")) is None:
         return False
@@ -87,6 +88,6 @@ def is_machine_shutting_down() -> bool:
 
 
 def _describe(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
-    """The progress of the first few deliveries for the log, each with the short id of its task."""
+    """Format the progress of the first few deliveries for the log."""
     named = list(deliveries.items())[:TASKS_NAMED_MAX]
     return "; ".join(f"task {short_id(key.task_text)}: {progress.line}" for key, progress in named)

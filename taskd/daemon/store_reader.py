@@ -1,4 +1,4 @@
-"""Reads the database for the node, in the background and a few reads at a time. Each read is answered once."""
+"""Runs the node's database reads in the background with limited concurrency. Each read gets exactly one result."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskd.util.formats.problem import Problem
 LOOK_S = 0.5
 FAILING_S = 5.0  # A database that cannot be read for longer is a problem.
 AGAIN_S = 0.2
-AT_ONCE_MAX = 4  # The store has one process for reads, so more reads at once would only use more memory.
+AT_ONCE_MAX = 4  # The store has one reader process, so more concurrency would only use more memory.
 
 
 class StoreReader:
@@ -27,14 +27,13 @@ class StoreReader:
         self._store = store
         self._node = node
         self._post_event = post_event
-        self._queue: asyncio.Queue[fx.Read] = asyncio.Queue()  # The node never asks for more than reads.AT_ONCE_MAX.
+        self._queue: asyncio.Queue[fx.Read] = asyncio.Queue()  # The node never requests more than reads.AT_ONCE_MAX.
 
     def enqueue(self, read: fx.Read) -> None:
-        """Queue a read."""
         self._queue.put_nowait(read)
 
     async def run(self) -> None:
-        """Do the reads, until cancelled."""
+        """Serve queued reads until canceled."""
         async with asyncio.TaskGroup() as group:
             for _ in range(AT_ONCE_MAX):
                 group.create_task(self._serve_reads())
@@ -82,7 +81,7 @@ class StoreReader:
 
 
 class LeaderWatch:
-    """Reports the leader of a shared database to the node, and writes heartbeats if it leads."""
+    """Reports a shared database's leader to the node, and writes heartbeats while this node leads."""
 
     def __init__(self, store: Store, post_event: Callable[[ev.Event], None], node: Node) -> None:
         self._store = store
@@ -91,7 +90,7 @@ class LeaderWatch:
         self._failing_since: float | None = None  # monotonic
 
     async def run(self) -> None:
-        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until cancelled.
+        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until canceled.
 
         If this node leads, the same query writes its heartbeat.
         """
@@ -121,6 +120,6 @@ class LeaderWatch:
 
 
 def term_of(node: Node) -> Term:
-    """The term under which a node leads, or is about to. Otherwise NO_TERM."""
+    """Return the term in which a node leads or is about to lead, or else NO_TERM."""
     assert node.scheduler is not None
     return node.scheduler.outbox.term

@@ -1,6 +1,6 @@
-"""Notifies clients when their tasks end, and sends all changes to event streams.
+"""Notifies clients when their tasks finish, and sends all changes to event streams.
 
-This module only passes on what the node announces, which is already durable.
+This module only forwards what the node announces, which is already durable.
 """
 
 from __future__ import annotations
@@ -18,37 +18,37 @@ from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.cluster import GAP, EventFilter, EventView
 
-WATCH_BYTES_MAX = 4 << 20  # The reports that a watch keeps for its reader. Further reports are read again from disk.
-# A reader with more unread events than this is disconnected when more arrive. One submission brings at most 100,000,
-# and four events follow for each task. Streams share unread events: some 200 bytes each.
+WATCH_BYTES_MAX = 4 << 20  # Report bytes that a watch buffers. Further reports are reread from disk.
+# A reader with more unread events than this is disconnected when more arrive. A submission has at most 100,000 tasks,
+# and four events follow for each. Streams share unread events, at about 200 bytes each.
 UNREAD_MAX = 200_000
-PIECE_COST = 20  # Added to the events of each piece, because many small pieces need memory too.
-# Events that are made in one turn of the loop, in less than a millisecond. They fit into one part of a relayed answer.
+PIECE_COST = 20  # Per-batch overhead in events, because many small batches use memory too.
+# Events built per loop iteration, in under a millisecond. They fit in one part of a relayed response.
 SLICE = 200
-CLOSED_AT_ONCE = 5000  # Tasks that a watch releases in one turn of the loop.
+CLOSED_AT_ONCE = 5000  # Tasks that a watch releases per loop iteration.
 
 _KINDS = {state: f"task.{state.word}" for state in TaskState}
-_KINDS[TaskState.OPEN] = "task.queued"  # When an array opens, none of its entries has started.
+_KINDS[TaskState.OPEN] = "task.queued"  # When an array opens, none of its tasks has started.
 
 
 class TaskWatch:
-    """Waits for a set of tasks to end. `before_reporting` is awaited with the results that `next` will return."""
+    """Waits for a set of tasks to finish. `before_reporting` is awaited with the results that `next` will return."""
 
     def __init__(
         self, subscriptions: Subscriptions, before_reporting: Callable[[list[Change]], Awaitable[None]] | None = None
     ) -> None:
         self._before_reporting = before_reporting
-        # One tuple for all tasks that only this watch waits for, because there may be 100,000 such tasks.
+        # A tuple shared by all tasks that only this watch waits for, because there may be 100,000 of them.
         self.as_sole_watcher: tuple[TaskWatch, ...] = (self,)
         self._subscriptions = subscriptions
         self._unfinished_ids: set[bytes] = set()
         self._ended: list[Change] = []
-        self._report_bytes = 0  # of the tasks in `_ended`
+        self._report_bytes = 0  # total for the tasks in `_finished`
         self._waiter: asyncio.Future[None] | None = None
 
     @property
     def open(self) -> int:
-        """The number of tasks that have not ended."""
+        """The number of unfinished tasks."""
         return len(self._unfinished_ids)
 
     def add_open(self, task_ids: list[bytes]) -> None:
@@ -59,34 +59,36 @@ class TaskWatch:
                 self._subscriptions.subscribe(task_id, self)
 
     def add_ended(self, change: Change) -> None:
-        """Report a task that had already ended, unless `on_ended` has reported it meanwhile."""
+        """Report a task that had already finished, unless `on_finished` reported it in the meantime."""
         if change.id in self._unfinished_ids:
             self.drop([change.id])
             self._buffer(change)
 
     def _buffer(self, change: Change) -> None:
-        """Store a task's end for `next`. Beyond WATCH_BYTES_MAX its report is left out, and read from disk later."""
+        """Buffer a finished task for `next`. Beyond WATCH_BYTES_MAX its report is omitted and later read from disk."""
         self._report_bytes += len(change.report)
         if self._report_bytes > WATCH_BYTES_MAX:
             change = replace(change, report=b"", omitted_bytes=len(change.report))
         self._ended.append(change)
 
     def drop(self, task_ids: list[bytes]) -> None:
-        """Do not wait for these tasks."""
+        """Stop waiting for these tasks."""
         self._unfinished_ids.difference_update(task_ids)
         for task_id in task_ids:
             self._subscriptions.unsubscribe(task_id, self)
 
     def on_ended(self, change: Change) -> None:
-        """Called by Subscriptions when one of the tasks has ended."""
+        """Called by Subscriptions when a watched task finishes."""
         self._unfinished_ids.discard(change.id)
         self._buffer(change)
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
     async def next(self, timeout_s: float) -> list[Change]:
-        """The tasks that ended since the last call, at least one; empty when the time is up or all have been
-        returned."""
+        """Wait for and return the tasks that finished since the last call.
+
+        Returns an empty list on timeout, or once all tasks have been returned.
+        """
         if not self._ended and self._unfinished_ids and timeout_s > 0:
             self._waiter = asyncio.get_running_loop().create_future()
             try:
@@ -113,7 +115,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 async def _wait(future: asyncio.Future[None], timeout_s: float) -> None:
-    """Wait until the future is resolved. The timeout resolves it too."""
+    """Wait for the future, resolving it on timeout."""
     timer = asyncio.get_running_loop().call_later(timeout_s, _resolve, future)
     try:
         await future
@@ -122,7 +124,7 @@ async def _wait(future: asyncio.Future[None], timeout_s: float) -> None:
 
 
 class _EventStream:
-    """One reader of events. It stores changes and makes events only when they are read."""
+    """One reader's event stream. It stores changes and builds events lazily, when they are read."""
 
     def __init__(self, wanted: EventFilter) -> None:
         self.wanted = wanted
@@ -132,7 +134,7 @@ class _EventStream:
         self._unread = 0
 
     def add(self, piece: Sequence[Change | EventView], at_utc: float) -> None:
-        """Add what happened at `at_utc`, or end the stream because its reader is too slow."""
+        """Append a batch of changes from `at_utc`, or end the stream if its reader is too slow."""
         if self.is_closed:
             return
         if self._unread > UNREAD_MAX:
@@ -148,7 +150,7 @@ class _EventStream:
         return bool(self._pieces)
 
     def read(self) -> list[EventView]:
-        """Take up to SLICE unread items, and return the events that pass the reader's filter, which may be none."""
+        """Take up to EVENTS_PER_READ unread items, and return the events, if any, that pass the reader's filter."""
         part = list(islice(self._pieces[0], SLICE))
         self._unread -= len(part)
         if len(part) < SLICE:
@@ -169,16 +171,15 @@ class Subscriptions:
     def __init__(self) -> None:
         self._watches: dict[bytes, tuple[TaskWatch, ...]] = {}
         self._streams: set[_EventStream] = set()
-        self._stream_lock = asyncio.Lock()  # One stream at a time makes events, and has a turn of the loop for itself.
+        self._stream_lock = asyncio.Lock()  # Only one stream builds events per loop iteration.
         self._leader_waiters: list[asyncio.Future[None]] = []
 
     def subscribe(self, task_id: bytes, watch: TaskWatch) -> None:
-        """Notify a watch when this task ends."""
+        """Notify a watch when this task finishes."""
         others = self._watches.get(task_id)
         self._watches[task_id] = watch.as_sole_watcher if others is None else (*others, watch)
 
     def unsubscribe(self, task_id: bytes, watch: TaskWatch) -> None:
-        """Undo subscribe."""
         watches = self._watches.pop(task_id, ())
         if watches is watch.as_sole_watcher:  # No other watch waits for this task.
             return
@@ -187,27 +188,26 @@ class Subscriptions:
             self._watches[task_id] = others
 
     def release(self, task_ids: set[bytes], watch: TaskWatch) -> None:
-        """Unsubscribe a watch permanently, and empty `task_ids`. A large set is spread over several turns of the
-        loop."""
+        """Unsubscribe a watch permanently and empty `task_ids`, spreading a large set over several loop iterations."""
         for _ in range(min(len(task_ids), CLOSED_AT_ONCE)):
             self.unsubscribe(task_ids.pop(), watch)
         if task_ids:
             asyncio.get_running_loop().call_soon(self.release, task_ids, watch)
         else:
-            watch.as_sole_watcher = ()  # Breaks the reference cycle, so the watch is freed at once.
+            watch.as_sole_watcher = ()  # Break the reference cycle so that the watch is freed immediately.
 
     def watched_ids(self) -> list[bytes]:
         return list(self._watches)
 
     def notify_watches(self, changes: list[Change]) -> None:
-        """Pass the changes that finish a task on to its watches. Idempotent."""
+        """Notify the watches of the tasks that these changes finish. Idempotent."""
         for change in changes:
             if change.state >= SUCCEEDED:
                 for watch in self._watches.pop(change.id, ()):
                     watch.on_ended(change)
 
     def announce(self, changes: list[Change]) -> None:
-        """Pass changes on to watches and streams."""
+        """Forward changes to watches and streams."""
         if self._watches:
             self.notify_watches(changes)
         if self._streams:
@@ -219,7 +219,7 @@ class Subscriptions:
                     stream.add(piece, changes[-1].at_utc)
 
     def announce_rows(self, rows: list[TaskRow]) -> None:
-        """Pass on rows that another scheduler decided."""
+        """Forward rows that another scheduler decided."""
         watches = self._watches
         if self._streams:
             self.announce([change_of(row) for row in rows])
@@ -227,13 +227,13 @@ class Subscriptions:
             self.announce([change_of(row) for row in rows if row.id in watches])
 
     def announce_superseded(self, effect: Superseded, now_utc: float) -> None:
-        """Notify the streams that the outcome of a task was replaced by another outcome."""
+        """Notify the streams that a task's outcome was superseded."""
         if self._streams:
             detail = f"{_words(effect.after)}; this replaces an earlier result: {_words(effect.before)}"
             self._publish(EventView("task.superseded", now_utc, id_text(effect.id), detail=detail), effect.id)
 
     def announce_node(self, effect: AnnounceNode, now_utc: float) -> None:
-        """Notify the streams of an event of a node, or of a task on that node."""
+        """Notify the streams of an event about a node, or about a task on that node."""
         task_id = id_text(effect.task) if effect.task else ""
         event = EventView(effect.kind, now_utc, task_id, effect.node_id, effect.detail, effect.owner)
         self._publish(event, effect.task)
@@ -244,8 +244,7 @@ class Subscriptions:
                 stream.add([event], event.at)
 
     async def stream(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
-        """The matching events from now on, some at a time. Ends at `end_streams`, or with the event `gap` when the
-        reader is too slow."""
+        """Yield matching events in batches. Ends at `end_streams`, or with a `gap` event if the reader is too slow."""
         stream = _EventStream(wanted)
         self._streams.add(stream)
         try:
@@ -275,7 +274,7 @@ class Subscriptions:
             _resolve(waiter)
 
     async def wait_for_leader(self, timeout_s: float) -> None:
-        """Wait until the leader has changed, or the time is up."""
+        """Wait until the leader changes or the timeout expires."""
         waiter = asyncio.get_running_loop().create_future()
         self._leader_waiters.append(waiter)
         try:
@@ -285,7 +284,7 @@ class Subscriptions:
                 self._leader_waiters.remove(waiter)
 
     def close(self) -> None:
-        """End all streams, and let watches return what they have."""
+        """End all streams, and wake all watches so that they return their buffered results."""
         self.end_streams()
         for watch in set().union(*self._watches.values()):
             watch.close()

@@ -1,4 +1,4 @@
-"""What the API does with tasks. Requests become events of the node, and stored tasks come from the database."""
+"""The API's task operations: requests become node events, and stored tasks are read from the database."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query, Store
 from taskd.store.usage import UsageQuery, UsageSlice
 
-ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
-# A long list is written in parts of this many tasks. Tasks of other users wait for one part, on the leader and on its
+ROWS_AT_ONCE = 200  # Rows held in memory. One row can have several MiB of params and output.
+# A long list is written in batches of this size. Other users' tasks wait for one batch, on the leader and on its
 # standby.
 PART_TASKS = 500
-WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
-LONG_SETUP_S = 5.0  # A wait for a sweep shows the setup of a task after this time.
-HELD_UP_CACHE_S = 1.0  # The search reads all running tasks, so the waiting clients share it.
+WRITTEN_TASKS = 1000  # Tasks being written concurrently, across all lists.
+LONG_SETUP_S = 5.0  # A client waiting for a sweep is shown a task's setup once it takes this long.
+HELD_UP_CACHE_S = 1.0  # The scan reads all running tasks, so waiting clients share its result.
 
 
 class DaemonTasks:
@@ -92,7 +92,7 @@ class DaemonTasks:
         self._runners = work
         self._write_quota = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
-        # However many usage reports are being made, a search waits for one slice at most.
+        # However many usage reports are running, a search waits for at most one slice.
         self._usage_turn = asyncio.Lock()
 
     @property
@@ -106,14 +106,17 @@ class DaemonTasks:
         return self._shell.store
 
     async def protect_files(self, tasks: list[ev.NewTask], /) -> bool:
-        """Protect the files of these tasks from deletion, and return whether all are on a second scheduler."""
+        """Protect these tasks' files from deletion, and return whether all are replicated to a second scheduler."""
         return await self._files.deletion.keep_for(tasks)
 
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
-        other users in between. All reasons to reject the list are checked before the first part."""
+        """Durably accept all new tasks, atomically for up to WHOLE_TASKS.
+
+        A longer list is written in batches, interleaved with other users' tasks. All validation happens before the
+        first batch.
+        """
         has_copies = await self.protect_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
@@ -123,7 +126,7 @@ class DaemonTasks:
         return receipt if has_copies else Receipt(receipt.known, "local")
 
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
-        """Accept a list by its length: a short one at once, a longer one in its owner's turn, a huge one in parts."""
+        """Accept a short list immediately, a longer one under its owner's write quota, and a huge one in batches."""
         if len(tasks) <= FEW or run is not None:
             return await self._accept(tasks, may_use_reserve, run=run)
         if len(tasks) <= WHOLE_TASKS:
@@ -132,9 +135,9 @@ class DaemonTasks:
         return await self._submit_in_parts(tasks, may_use_reserve)
 
     async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
-        """Accept a long list in parts of PART_TASKS, so that other users' tasks can be written in between.
+        """Accept a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
 
-        Each part carries the demand of the remaining parts, for which the leader reserves capacity. If a later part
+        Each batch carries the demand of the remaining ones, for which the leader reserves capacity. If a later batch
         still fails, the error states how many tasks were accepted.
         """
         owner = tasks[0].spec.owner
@@ -153,29 +156,29 @@ class DaemonTasks:
                 known |= receipt.known
                 accepted = max(accepted, number * PART_TASKS + len(part))
         except Stopping:
-            raise  # The list is sent again, to the next leader.
+            raise  # The list is resent to the next leader.
         except (Overloaded, DiskFull, Unavailable, TooLarge) as error:
             if not accepted:
                 raise
             raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None
         finally:
             self._shell.post_event(ev.ListEnded(list_id))
-        return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
+        return Receipt(known, receipt.durability)  # If the last batch is replicated, so are all earlier ones.
 
     async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
-        """Return what each part counts against the leader's limits, and how many leading tasks are already stored.
+        """Return each batch's demand against the leader's limits, and how many leading tasks are already stored.
 
-        Tasks are already stored if the list is sent again. They do not count against the limits.
+        Tasks are already stored when a list is resent. They do not count against the limits.
         """
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
         for number, part in enumerate(parts):
             found = await self.stored_ids(part)
-            if accepted == number * PART_TASKS:  # All earlier parts are stored completely.
+            if accepted == number * PART_TASKS:  # All earlier batches are fully stored.
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
-            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
+            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is rejected anyway.
             new_classes = (
                 demand.scheduling_classes - scheduling_classes
                 if len(scheduling_classes) <= CLASSES_MAX
@@ -196,17 +199,17 @@ class DaemonTasks:
         list_id: int = 0,
         is_first: bool = True,
     ) -> Receipt:
-        """Submit the tasks that are not stored yet to the node, all or none, and wait until they are durable.
+        """Atomically submit the tasks that are not yet stored, and wait until they are durable.
 
-        `rest`, `list_id` and `is_first` are for the parts of a long list: see ev.Submitted.
+        `remaining`, `list_id` and `is_first` are for the batches of a long list: see ev.Submitted.
         """
         shell = self._shell
         term = self._shell.term
-        # A task may be accepted and end while the store is read.
+        # A task may be accepted and finish while the store is being read.
         with self._scheduler.outbox.recent_changes.reading():
             known = await self.stored_ids(tasks)
             if shell.term != term:
-                raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
+                raise NoLeader()  # `known` is missing tasks that another leader accepted meanwhile.
             new = [task for task in tasks if task.id not in known] if known else tasks
             shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
             if is_first and (new or rest is not None):
@@ -216,15 +219,17 @@ class DaemonTasks:
                 is_exec = all(task.spec.exec_of is not None for task in tasks)
                 if self._views.disk_full and (shell.lacks_room or not is_exec):
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough space")
-            # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
+            # Call the node even if all tasks are known, because recent ones may not be replicated yet.
             answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
         known.update(answered.value)
         durability = answered.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")
 
     async def stored_ids(self, tasks: list[ev.NewTask]) -> set[bytes]:
-        """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
-        and needs no disk read."""
+        """Return the IDs of the tasks that are already stored.
+
+        IDs are time-ordered, so an ID greater than all stored ones is new and needs no disk read.
+        """
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
@@ -233,7 +238,7 @@ class DaemonTasks:
         return found
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
-        """Ask workers to end these attempts as preempted. Returns the ids of the tasks whose worker was asked."""
+        """Ask workers to preempt these attempts. Return the IDs of the tasks whose worker was reached."""
         reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
         return reached
 
@@ -253,13 +258,13 @@ class DaemonTasks:
         return await directories.ask(self._calls, worker, query)
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
-        """The curves of metrics in output that a worker has stored, as msgpack."""
+        """Return the curves from output stored on a worker, as msgpack."""
         if worker == self._node.info.node_id:
             return await self._curves.read_attempt(query)
         return await ask_node(self._calls, worker, CURVES_PATH, query)
 
     async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
-        """The curves of metrics in output that is part of a task's report, as msgpack."""
+        """Return the curves from output embedded in a task's report, as msgpack."""
         return await self._curves.read(stream, points_max)
 
     def newest_metrics(self, id: bytes, /) -> dict[str, float]:
@@ -267,14 +272,15 @@ class DaemonTasks:
         return task.progress.metrics if task is not None and task.progress is not None else {}
 
     def progress(self, array: bytes) -> dict[str, int] | None:
-        """The counts of an array's entries; None if the array is not open."""
+        """Return an array's task counts, or None if the array is not open."""
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)
 
     def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
-        """The progress of a running task, with any problem in storing its files, and what it has resumed from.
+        """Return a running task's progress, including any problem storing its files and what it resumed from.
 
-        None if there is nothing to show, or if the task does not belong to `user`. An empty `user` may see all tasks.
+        Returns None if there is nothing to show or the task does not belong to `user`. An empty `user` may see all
+        tasks.
         """
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None or user not in ("", task.spec.owner):
@@ -296,14 +302,14 @@ class DaemonTasks:
         return task.progress.archive
 
     def held_up(self) -> dict[bytes, bytes]:
-        """The tasks that cannot store their files or whose setup takes long, each with its array. Briefly cached."""
+        """Return the tasks that cannot store their files or have a slow setup, with their arrays. Cached briefly."""
         if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:
             self._held_up_at = monotonic()
             self._held_up = self._find_held_up()
         return self._held_up
 
     def _find_held_up(self) -> dict[bytes, bytes]:
-        """The tasks that cannot store their files, or whose setup takes long. Each id maps to its array, or to b""."""
+        """Map the ID of each task that cannot store its files or has a slow setup to its array's ID, or to b""."""
         leader = self._scheduler.leader
         tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
@@ -317,7 +323,7 @@ class DaemonTasks:
         return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:
-        """The counts of an array's entries: from memory while the array is open, and otherwise from the database."""
+        """Return an array's task counts: from memory while the array is open, and otherwise from the database."""
         states, _ = await self._store.entries(array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
         return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
@@ -326,9 +332,9 @@ class DaemonTasks:
         return await self._store.newest(owner, self._shell.utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
-        """Return a watch for the ends of these tasks, including those that have already ended. It must be closed.
+        """Return a watch that reports these tasks as they finish, including already finished ones. It must be closed.
 
-        The watch subscribes before the database is read, so that no end is missed.
+        The watch subscribes before the database is read, so that no completion is missed.
         """
         watch = TaskWatch(self._shell.subscriptions, self._await_copies)
         try:
@@ -344,7 +350,7 @@ class DaemonTasks:
         return watch
 
     def _subscribe(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
-        """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
+        """Watch these tasks, and return the IDs of those that may have already finished or may not exist."""
         watch.add_open(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
@@ -355,9 +361,9 @@ class DaemonTasks:
         return not_in_memory
 
     async def _add_stored_ends(self, watch: TaskWatch, ids: list[bytes]) -> None:
-        """Read these tasks from the database. Pass those that have ended to the watch, and drop unknown ids from it.
+        """Read these tasks from the database, pass the finished ones to the watch, and drop unknown IDs from it.
 
-        A task that ends during the read reaches the watch through its subscription.
+        A task that finishes during the read reaches the watch through its subscription.
         """
         with self._scheduler.outbox.recent_changes.reading():
             rows = await self._store.rows(ids)
@@ -369,17 +375,17 @@ class DaemonTasks:
             watch.drop([task_id for task_id in without_row if not self._may_get_row(task_id)])
 
     def _may_get_row(self, task_id: bytes) -> bool:
-        """Whether a task whose row was not found may still exist: a future entry, or a task that is being written."""
+        """Whether a task without a row may still exist: it is an unmaterialized array task, or is being written."""
         if is_entry(task_id):
-            return True  # It may be still to come, which the caller has checked.
+            return True  # It may be unmaterialized, which the caller has checked.
         return self._scheduler.outbox.is_outdated(task_id, None)
 
     def is_provisional(self, commit_id: CommitId) -> bool:
-        """Whether a result in this commit may still be replaced, because another scheduler may lack the commit."""
+        """Whether a result in this commit may still be replaced, because another scheduler may not have the commit."""
         return self._scheduler.is_provisional(commit_id)
 
     async def _await_copies(self, changes: list[Change]) -> None:
-        """Wait the moment until all standbys that are in sync have these results, so that they are not provisional."""
+        """Wait briefly until all in-sync standbys have these results, so that they are not provisional."""
         if any(map(self._scheduler.is_being_copied, {change.commit_id for change in changes})):
             await self._shell.ask(ev.CopiesAwaited)
 
@@ -388,7 +394,7 @@ class DaemonTasks:
         return node_tasks(worker) if worker is not None else []
 
     async def explain(self, id: bytes) -> Explanation | None:
-        """Why a task is waiting. None if it has ended or is unknown."""
+        """Explain why a task is waiting. Return None if it is finished or unknown."""
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None:
             unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
@@ -398,7 +404,7 @@ class DaemonTasks:
         return _explanation(id_text(id), task.state, explain(self._scheduler, task))
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
-        """Why a ready task with this spec would wait."""
+        """Explain why a ready task with this spec would wait."""
         scheduling_class = self._scheduler.task_cache.queue.class_of(spec)
         return _explanation("", TaskState.QUEUED, explain_ready(self._scheduler, scheduling_class))
 
@@ -439,18 +445,20 @@ class DaemonTasks:
         return await self._store.ending_in(suffix, limit)
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
-        """The ids of the Slurm jobs with this number."""
+        """Return the IDs of the Slurm jobs with this number."""
         return await self._store.jobs(number, limit)
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
-        """Add up the resource usage of the next slice of tasks. Reports take turns, so that other reads get through."""
+        """Sum the resource usage of the next slice of tasks. Reports are serialized so that other reads are not
+        starved.
+        """
         async with self._usage_turn:
             return await self._store.usage(query, after)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         return await self._store.scan(query)
 
-    # The last method, because after it the word `list` means this method and not the type.
+    # Must be the last method, because it shadows the builtin `list` in annotations.
 
     async def list(self, query: Query) -> list[TaskRow]:
         return await self._store.list(query)

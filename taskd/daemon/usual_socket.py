@@ -1,8 +1,8 @@
-"""Keeps `taskd.sock` answering on a machine whose roles run as separate daemons.
+"""Keeps `taskd.sock` working on a machine whose roles run as separate daemons.
 
-Each such daemon listens under the name of its role. The usual names are symbolic links: to the scheduler's sockets
-while it answers, and otherwise to the worker's. Both daemons apply this one rule, so they need no lock: if they act
-at the same moment, the next check corrects the links.
+Each such daemon listens on a socket named after its role. The default names are symlinks to the scheduler's sockets
+while it responds, and otherwise to the worker's. Both daemons apply the same rule, so they need no lock: if they race,
+the next check corrects the links.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from taskd.util.formats.problem import Problem
 from taskd.util.system import paths
 from taskd.util.system.own_thread import in_own_thread
 
-CHECK_S = 1.0  # After a crash of the scheduler, the usual path is silent for at most this long.
+CHECK_S = 1.0  # After a scheduler crash, the default path is dead for at most this long.
 
 
 class UsualSocket:
-    """The links next to `own`, the socket at which this daemon already listens."""
+    """Maintains the default socket symlinks next to `role_socket`, on which this daemon already listens."""
 
     def __init__(self, own: Path) -> None:
         self._own_path = own
@@ -30,26 +30,25 @@ class UsualSocket:
         self._error = ""
 
     def problems(self) -> list[Problem]:
-        """The problem to report while the links cannot be set."""
+        """Report a problem while the links cannot be set."""
         if not self._error:
             return []
         text = f"the socket {self._usual_path} is lost: {self._error}"
         return [Problem("socket", text, "move that file away, or repair its directory", subject=str(self._usual_path))]
 
     async def keep_updating(self) -> None:
-        """Update the links until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            with contextlib.suppress(OSError):  # No thread can be started now.
+            with contextlib.suppress(OSError):  # Out of threads.
                 await asyncio.wrap_future(in_own_thread(self.update))  # The file system may hang.
 
     def leave(self) -> None:
-        """Pass the links to the other daemon, or remove them. Call this before the own socket closes."""
+        """Hand the links over to the other daemon, or remove them. Call this before closing this daemon's socket."""
         self._is_leaving = True
         self.update()
 
     def update(self) -> None:
-        """Point the links at the first daemon that answers. After an error, the next check tries again."""
+        """Point the links at the first live daemon. After an error, the next check retries."""
         try:
             target = self._first_that_answers()
             files_target = paths.files_socket(target) if target is not None else None
@@ -61,7 +60,7 @@ class UsualSocket:
             self._error = ""
 
     def _first_that_answers(self) -> str | None:
-        """The path of the scheduler's socket if it answers, or else of the worker's. None if neither does."""
+        """Return the scheduler's socket path if it responds, else the worker's, else None."""
         for role in ("scheduler", "worker"):
             path = self._own_path.with_name(paths.ROLE_SOCKET_NAMES[role])
             if path == self._own_path:

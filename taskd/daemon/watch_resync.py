@@ -1,4 +1,4 @@
-"""Completes the waits that outlive this scheduler's term.
+"""Resolves task watches that outlive this scheduler's term.
 
 Watches are edge-triggered: they see the commits that this node makes or streams. A deposed leader misses some of its
 successor's commits, and receives their rows in pages or through a shared database, without an announcement.
@@ -21,7 +21,7 @@ RESYNC_S = 5.0
 
 
 async def resync_watches(shell: Shell, store: Store) -> None:
-    """Poll the watched tasks while this node does not lead, and once per term that it leads. Runs until cancelled."""
+    """Poll the watched tasks while this node is not the leader, and once per term as leader, until canceled."""
     resynced_in: Term | None = None
     while True:
         own_term = shell.term if shell.leads else None

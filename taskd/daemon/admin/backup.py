@@ -1,6 +1,4 @@
-"""Makes backups while the scheduler serves: a process writes the copy next to the database, then it is sent and
-removed.
-"""
+"""Online backups: a subprocess copies the database to a temporary file, which is streamed and then deleted."""
 
 from __future__ import annotations
 
@@ -26,10 +24,10 @@ _NAME = "backup.tmp"
 
 
 class Backups:
-    """Makes backups of one database, one at a time."""
+    """Creates backups of a database, one at a time."""
 
     def __init__(self, store: SQLiteStore, node: NodeInfo, cluster: str, free_min_bytes: int) -> None:
-        """`free_min_bytes`: free space that a copy must leave on the disk."""
+        """`free_min_bytes` is the disk space that must remain free after the copy."""
         self._database = store.path
         self._target = store.path.with_name(_NAME)
         self._store = store
@@ -37,10 +35,10 @@ class Backups:
         self._cluster = cluster
         self._free_min_bytes = free_min_bytes
         self._is_busy = False
-        _remove(self._target)  # Left by a killed process.
+        _remove(self._target)  # Left over if a previous process was killed.
 
     async def parts(self) -> AsyncIterator[bytes]:
-        """The parts of the backup file. Raises Conflict, DiskFull, StoreError, all before the first part."""
+        """Yield the backup file in chunks. Raises Conflict, DiskFull or StoreError, but only before the first chunk."""
         if self._is_busy:
             raise Conflict("another backup is still running: wait until it has finished")
         needed_bytes = self._store.size_bytes() + self._free_min_bytes
@@ -78,9 +76,9 @@ class Backups:
             self._is_busy = False
 
     async def _snapshot_of_open_files(self) -> Snapshot:
-        """Copy a database whose files were removed, through the store that still has them open.
+        """Copy a database whose files were deleted, using the store that still has them open.
 
-        A new process would find no database at the path, or another one.
+        A subprocess would find no database at the path, or a different one.
         """
         _remove(self._target)
         self._target.touch(0o600, exist_ok=False)
@@ -88,9 +86,9 @@ class Backups:
         return await asyncio.to_thread(describe, self._target)
 
     async def _snapshot(self) -> Snapshot:
-        """Let a process make the copy. Cancelling also ends the process."""
+        """Copy the database in a subprocess, which is killed on cancellation."""
         try:
-            process = subprocess.Popen(  # noqa: ASYNC220  # takes no time
+            process = subprocess.Popen(  # noqa: ASYNC220 # returns quickly
                 subprograms.command("snapshot", self._database, self._target, os.getpid()),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""`taskd store`: checks a shared database, and moves the tasks of a stopped scheduler. Needs asyncpg."""
+"""Implements `taskd store`: checks a shared database and migrates a scheduler's tasks. Requires asyncpg."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from taskd.store.sqlite.schema import open_reader
 
 
 class ServerReport(NamedTuple):
-    """What `taskd store check` has found. `last_leader` is a node id, or None if the database has no tasks yet."""
+    """The result of `taskd store check`. `last_leader` is a node ID, or None if the database has no tasks yet."""
 
     version: str
     last_leader: int | None
@@ -29,8 +29,10 @@ class ServerReport(NamedTuple):
 
 
 async def check(url: str) -> ServerReport:
-    """A report on the server: its version, the last leader, the round trip, and whether commits are replicated.
-    Creates the tables if they are missing. Raises StoreUnavailable, StoreError."""
+    """Report the server's version, last leader, round-trip time, and whether commits are replicated.
+
+    Creates any missing tables. Raises StoreUnavailable, StoreError.
+    """
     store = PostgresStore(url, bytes(16))
     with contextlib.closing(store):
         version = await store.open()
@@ -47,7 +49,7 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
 
     Returns:
         The number of tasks, or None if another scheduler has already moved them; and whether the scheduler is running.
-        If it is, the tasks were only copied, and the next call is quick.
+        If it is running, the tasks were only copied, which makes the next call fast.
 
     Raises:
         Conflict, ConfigError, StoreError, StoreUnavailable: The tasks were not moved.
@@ -67,15 +69,17 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
 
 
 def move_back(state_dir: Path, url: str) -> int | None:
-    """Move the tasks into the scheduler's own database again. Returns their number, or None if another scheduler
-    already has them and will replicate them. Raises AlreadyRunning, ConfigError, StoreError, StoreUnavailable."""
+    """Move the tasks back into the scheduler's local database.
+
+    Returns the number of tasks, or None if another scheduler already has them and will replicate them. Raises
+    AlreadyRunning, ConfigError, StoreError, StoreUnavailable.
+    """
     with contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
         database = state.main / DATABASE
         copy = database.with_name("moving-back.db")
-        copy.unlink(missing_ok=True)  # Left by an interrupted move.
+        copy.unlink(missing_ok=True)  # Left over from an interrupted move.
 
         def replace() -> None:
-            """Put the finished copy in the place of the scheduler's database."""
             if database.exists():
                 move_aside(database)
             copy.rename(database)
@@ -84,9 +88,9 @@ def move_back(state_dir: Path, url: str) -> int | None:
         try:
             return asyncio.run(copies.move_back(copy, url, replace))
         except MovedBack:
-            # Another scheduler has taken the tasks. Set our outdated database aside, and start empty. But keep a
-            # database that was never moved to PostgreSQL.
-            if database.exists():  # A scheduler that has joined after the move has none.
+            # Another scheduler took the tasks, so rename our stale database and start empty. A database that was never
+            # moved to PostgreSQL is kept.
+            if database.exists():  # A scheduler that joined after the move has none.
                 with contextlib.closing(open_reader(database)) as old:
                     if queries.moved_to(old) is None:
                         raise

@@ -1,4 +1,4 @@
-"""Restores a backup: puts a checked copy of the database into a state directory that no daemon uses."""
+"""Restores a backup by installing a verified copy of the database in an unused state directory."""
 
 from __future__ import annotations
 
@@ -24,24 +24,25 @@ from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.backup_file import BackupFile, Manifest
 
 DATABASE = "taskd.db"
-_PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.
+_PARTS = ("", "-wal", "-shm", "-journal")  # The files that make up a SQLite database.
 
 
 class Restored(Struct, frozen=True):
-    """The result. `moved_to`: where the previous database is now."""
+    """The result of a restore. `moved_to` is the new path of the previous database."""
 
     manifest: Manifest
     directory: Path
-    node_id: int  # 0: the node gets a new id at its next start
+    node_id: int  # 0 if the node gets a new ID at its next start
     moved_to: Path | None
 
 
 def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool) -> Restored:
-    """Put the database of a backup into a scheduler's state directory, which is created if necessary. Everything is
-    checked first. The previous database is moved, never deleted.
+    """Restore a backup into a scheduler's state directory, creating the directory if necessary.
 
-    `is_new_node`: the node gets a new id at its next start, because the node of the backup is still in use. Raises
-    AlreadyRunning, Conflict if there is a database and `is_forced` is not set, StoreError, ConfigError.
+    Everything is validated first. An existing database is renamed, never deleted. With `is_new_node`, the node gets a
+    new ID at its next start, for when the backed-up node is still in use.
+
+    Raises AlreadyRunning, StoreError, ConfigError, and Conflict if a database exists and `is_forced` is not set.
     """
     with BackupFile(backup) as source, contextlib.ExitStack() as stack:
         manifest = source.manifest
@@ -80,7 +81,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
 
 
 def require_key(path: Path) -> None:
-    """Raises Conflict if the scheduler key is missing, because the scheduler would then create a new key."""
+    """Raise Conflict if the scheduler key is missing, because the scheduler would generate a new one."""
     keys = load_keys(path)
     if keys is None or not isinstance(keys.current, SchedulerKey):
         raise Conflict(
@@ -91,7 +92,7 @@ def require_key(path: Path) -> None:
 
 
 def not_restored(directory: Path, config: Config) -> list[str]:
-    """What a backup does not contain and this scheduler lacks, as sentences."""
+    """Return a warning for each thing that this scheduler needs but the backup did not provide."""
     missing = []
     if (cluster := recorded_cluster(directory)) != config.node.cluster:
         missing.append(
@@ -125,7 +126,7 @@ def _copy(source: BackupFile, directory: Path) -> Path:
 
 
 def move_aside(database: Path) -> Path:
-    """Rename a database, so that it is not opened by mistake. Its write-ahead log belongs to it and is renamed too."""
+    """Rename a database and its write-ahead log so that it is not opened by mistake. Return the new path."""
     checkpoint(database)
     number = 1
     while _has_files(aside := database.with_name(f"{database.name}.before-restore-{number}")):
@@ -141,8 +142,8 @@ def _has_files(database: Path) -> bool:
 
 
 def make_durable(directory: Path, state_dir: Path) -> None:
-    """Sync `directory`, so that renames survive a crash. If root runs this, the owner of `state_dir` gets the files."""
-    # Use a descriptor, not a path: the daemon's user owns the directory and could replace a path by a link meanwhile.
+    """Fsync `directory` so that renames survive a crash. As root, also chown its files to the owner of `state_dir`."""
+    # Use a descriptor, not a path: the daemon's user owns the directory and could swap a path for a symlink.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if os.geteuid() == 0:

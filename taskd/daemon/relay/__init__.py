@@ -1,1 +1,1 @@
-"""Requests that one node passes on to another, and their answers."""
+"""Relaying of API requests and responses between nodes."""

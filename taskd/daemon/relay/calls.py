@@ -1,4 +1,4 @@
-"""Calls between nodes: relays a client's request to the node that can answer it, and streams the answer back."""
+"""RPC between nodes: relays a client's request to the node that can handle it, and streams the response back."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.protocol import messages as msg
 from taskd.transport.mesh import Mesh
 
-# The reader reports its progress after this many bytes, so that the stream never pauses.
+# The reader acknowledges after this many bytes, early enough that the sender never stalls.
 TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4
-FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so time-outs of the client come first.
+FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so the client times out first.
 
 Answer = Callable[[ApiRequest], Awaitable[ApiResponse]]
 CallMessage = msg.Request | msg.RequestPart | msg.Response | msg.ResponsePart | msg.Taken | msg.Abandon
@@ -28,19 +28,21 @@ class PeerLost(Unavailable):
 
 
 class BrokenOff(Unavailable):
-    """The other node has stopped in the middle of its answer."""
+    """The other node aborted its response."""
 
 
 class _OutgoingCall:
-    """A call that this node made, and the stream of its answer. Not a generator, because closing a generator that was
-    never read would release nothing."""
+    """An outgoing call and its response stream.
+
+    Not a generator, because closing a generator that was never started would skip the cleanup.
+    """
 
     def __init__(self, release: Callable[[bool], None], taken: Callable[[int], object]) -> None:
-        # None at the end, or an error if the answer broke.
+        # Ends with None, or with an error if the response was interrupted.
         self.parts: asyncio.Queue[msg.Response | bytes | TaskdError | None] = asyncio.Queue()
         self.has_started = False
-        self.waiting_bytes = 0  # received, but not read so far
-        self._unreported_bytes = 0  # read, but not reported to the other node so far
+        self.waiting_bytes = 0  # received but not yet read
+        self._unreported_bytes = 0  # read but not yet acknowledged
         self._is_over = False
         self._release = release
         self._report_taken = taken
@@ -49,9 +51,9 @@ class _OutgoingCall:
         return self
 
     async def __anext__(self) -> bytes:
-        """Return the next part of the answer. Raises PeerLost, BrokenOff or Unavailable if the answer broke.
+        """Return the next part of the response. Raises PeerLost, ResponseAborted or Unavailable if it was interrupted.
 
-        The bytes that were read are reported to the sender from time to time, which allows it to send more.
+        Consumed bytes are acknowledged periodically, which lets the sender send more.
         """
         part = None if self._is_over else await self.parts.get()
         if isinstance(part, bytes):
@@ -68,12 +70,11 @@ class _OutgoingCall:
         raise part
 
     def end(self, *, is_whole: bool) -> None:
-        """Stop reading. Unless the answer `is_whole`, the other node is asked to stop sending. Can be repeated."""
+        """Stop reading and, unless `is_complete`, ask the other node to stop sending. Idempotent."""
         self._is_over = True
         self._release(is_whole)
 
     async def aclose(self) -> None:
-        """Stop reading, even if more would come."""
         self.end(is_whole=False)
 
 
@@ -82,7 +83,7 @@ async def _not_ready(request: ApiRequest) -> ApiResponse:
 
 
 class Calls:
-    """All calls of one node, in both directions."""
+    """A node's incoming and outgoing calls."""
 
     def __init__(self, group: asyncio.TaskGroup, mesh: Mesh) -> None:
         self._mesh = mesh
@@ -93,7 +94,7 @@ class Calls:
         self._last_call = 0
 
     def serve(self, answer: Answer) -> None:
-        """Answer the calls of other nodes with this function. Until then, calls are rejected as too early."""
+        """Set the handler for incoming calls. Until it is set, calls are rejected."""
         self._answer = answer
 
     @property
@@ -101,12 +102,16 @@ class Calls:
         """The number of calls in progress, in both directions."""
         return len(self._outgoing) + self._inbox.open
 
-    # -- Making calls --------------------------------------------------------------------------------------------------
+    # -- Outgoing calls ------------------------------------------------------------------------------------------------
 
     async def ask(self, node_id: int, request: ApiRequest) -> ApiResponse:
-        """Ask another node. Raises PeerLost if it is not connected or goes away, BrokenOff and Unavailable if it does
-        not answer, Forbidden for a user name that it would reject. A stream in the answer has to be closed, even if it
-        was not read."""
+        """Send a request to another node and return its response. The caller must close any stream, even if unread.
+
+        Raises:
+            PeerLost: The node is not connected, or disconnects.
+            ResponseAborted, Unavailable: The node did not respond.
+            Forbidden: The node would reject the user name.
+        """
         if not msg.is_printable(request.caller.user):  # The other node would close the connection, with all its calls.
             raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
         self._last_call += 1
@@ -135,7 +140,7 @@ class Calls:
         return ApiResponse(first.status, first.content_type, first.body)
 
     async def _send_request(self, node_id: int, call: int, request: ApiRequest) -> None:
-        """Send a request, and a large body in chunks at the speed of the connection. Raises PeerLost."""
+        """Send a request, splitting a large body into chunks with backpressure. Raises PeerLost."""
         target = request.path + ("?" + urlencode(request.query) if request.query else "")
         body = request.body
         caller = request.caller
@@ -165,15 +170,17 @@ class Calls:
             self._mesh.send(node_id, msg.RequestPart(call, part, is_last))
 
     def _release(self, node_id: int, call: int, *, is_whole: bool) -> None:
-        """Forget a call, and notify the other node if more of its answer would come."""
+        """Drop a call, and notify the other node if its response is incomplete."""
         if self._outgoing.pop((node_id, call), None) is not None and not is_whole:
             self._mesh.send(node_id, msg.Abandon(call, is_caller=True))
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
     def on_message(self, node_id: int, message: CallMessage, key_role: msg.Role) -> None:
-        """A message from a peer that belongs to a call. Messages for unknown calls are ignored. `key_role`: the role
-        whose key the peer has proved to have."""
+        """Handle a peer's message about a call. Messages for unknown calls are ignored.
+
+        `key_role` is the role of the key that the peer authenticated with.
+        """
         incoming = self._inbox.get(node_id, message.call)
         asked = self._outgoing.get((node_id, message.call))
         match message:
@@ -195,7 +202,7 @@ class Calls:
                 self._on_response_part(node_id, message, asked)
 
     def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _OutgoingCall) -> None:
-        """Queue a part of an answer for its reader. The call fails if the sender ignores the flow control window."""
+        """Queue a response part for the reader. The call fails if the sender ignores the flow control window."""
         asked.waiting_bytes += len(message.body)
         if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
             self._release(node_id, message.call, is_whole=False)
@@ -207,19 +214,19 @@ class Calls:
             asked.parts.put_nowait(None)
 
     def peer_down(self, node_id: int) -> None:
-        """A peer is gone, and all calls to and from it have ended."""
+        """Fail all calls to and from a disconnected peer."""
         for (peer, _), asked in self._outgoing.items():
             if peer == node_id:
                 asked.parts.put_nowait(PeerLost(f"the connection to node {node_id} is gone"))
         self._inbox.peer_down(node_id)
 
-    # -- Answering calls -----------------------------------------------------------------------------------------------
+    # -- Incoming calls ------------------------------------------------------------------------------------------------
 
     def _answer_if_complete(self, incoming: Incoming | None, origin: msg.Role) -> None:
-        """Start to answer a call. `incoming` is None if the call is still incomplete, or was refused."""
+        """Start handling a call. `incoming` is None if the call is still incomplete or was rejected."""
         if incoming is not None:
             incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
-            # A callback, because a coroutine that is cancelled before its first step runs no `finally`.
+            # Use a callback, because a coroutine canceled before its first step never runs its `finally`.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
@@ -253,10 +260,10 @@ class Calls:
             if not isinstance(error, TaskdError | OSError):
                 # A bug that affects one call. Other calls and the daemon continue.
                 log("error", "a call from another node failed", node=node_id, path=path, reason=repr(error))
-            self._mesh.send(node_id, msg.Abandon(message.call, is_caller=False))  # The answer is incomplete.
+            self._mesh.send(node_id, msg.Abandon(message.call, is_caller=False))  # The response is incomplete.
 
     async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
-        """Send a short response as one message. A long one or a stream follows in parts, ended by an empty part."""
+        """Send a short response as one message, and a long or streamed one in parts followed by an empty part."""
         node_id = incoming.node_id
         call = incoming.request.call
         stream = response.stream
@@ -276,7 +283,7 @@ class Calls:
         self._mesh.send(node_id, msg.ResponsePart(call, b"", last=True))
 
     async def _send_parts(self, incoming: Incoming, body: bytes) -> None:
-        """Send bytes of an answer, at the speed of its reader and of the connection."""
+        """Send response bytes, with backpressure from both the reader and the connection."""
         for start in range(0, len(body), msg.CHUNK_BYTES_MAX):
             part = body[start : start + msg.CHUNK_BYTES_MAX]
             while incoming.ahead_bytes and incoming.ahead_bytes + len(part) > msg.ANSWER_BYTES_AHEAD_MAX:

@@ -1,4 +1,4 @@
-"""Carries the leader's queries about the directories of commands to their workers, as internal requests."""
+"""Relays the leader's queries about task directories to workers as internal requests."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from taskd.errors import Forbidden, NotFound, Unavailable
 from taskd.files.directory_query import DirectoryQuery
 
 PATH = "/internal/directories"
-RECONNECT_S = 3.0  # A worker needs this long to find a scheduler that has just started.
+RECONNECT_S = 3.0  # How long a worker needs to find a scheduler that just started.
 PAUSE_S = 0.1
 
 _decode_query = msgspec.msgpack.Decoder(DirectoryQuery).decode
 
 
 async def ask(calls: Calls, worker: int, query: DirectoryQuery) -> bytes:
-    """Send a query to a worker, and return its answer as msgpack. Raises NotFound, Unavailable.
+    """Send a query to a worker and return its msgpack response. Raises NotFound, Unavailable.
 
-    A worker that is not connected gets RECONNECT_S to come back.
+    A disconnected worker gets RECONNECT_S to reconnect.
     """
     for _ in range(round(RECONNECT_S / PAUSE_S)):
         with suppress(PeerLost):
@@ -34,8 +34,8 @@ async def ask(calls: Calls, worker: int, query: DirectoryQuery) -> bytes:
 
 
 async def answer(request: ApiRequest, directories: DirectoryAnswers | None) -> ApiResponse:
-    """The answer of this node. Raises Forbidden, NotFound, Unavailable."""
-    if request.origin != "scheduler":  # The leader has checked the owner. A worker key could name any owner.
+    """Handle a directory query from the leader. Raises Forbidden, NotFound, Unavailable."""
+    if request.origin != "scheduler":  # The leader checked the owner. A worker could claim any owner.
         raise Forbidden("only a scheduler may ask for the directories of tasks")
     if directories is None:
         raise NotFound("this node is not a worker")

@@ -1,7 +1,7 @@
-"""Calls from other nodes while they arrive and are answered. Limits their number, the memory for their bodies, and the
-time until they are complete: for one body, for one peer, and for all peers together.
+"""Tracks incoming calls from other nodes, and limits their number, body size and time to arrive.
 
-One worker key can be used by any number of peers, so only the limits for all of them protect the memory.
+Limits apply per body, per peer, and across all peers. Any number of peers can share one worker key, so only the global
+limits actually bound memory use.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from taskd.errors import Overloaded, TaskdError, TooLarge, TooSlow
 from taskd.protocol import messages as msg
 
 CALLS_PER_PEER_MAX = 1024  # Twice the limit of a node's socket.
-CALLS_MAX = 16_384  # Open calls of all peers together. Each call takes some kilobytes while it is answered.
+CALLS_MAX = 16_384  # Open calls across all peers. Each takes a few kilobytes while it is handled.
 BODY_BYTES_MAX = 64 << 20
 BODIES_PER_PEER_BYTES_MAX = 128 << 20  # Total size of the request bodies of one peer's open calls.
 BODIES_BYTES_MAX = 256 << 20  # The same total for all peers. Decoded JSON takes a few times as much memory.
-# An incomplete body older than this is dropped when memory is short. Nodes relay only complete requests, so a body
+# Under memory pressure, incomplete bodies older than this are dropped. Nodes relay only complete requests, so a body
 # normally arrives in a fraction of a second.
 BODY_STALE_S = 5.0
 
 
 class Incoming:
-    """A call from a peer: its body as it arrives, then the task that answers it."""
+    """A call from a peer: its body as it arrives, then the task that handles it."""
 
     def __init__(self, node_id: int, request: msg.Request) -> None:
         self.node_id = node_id
@@ -34,12 +34,12 @@ class Incoming:
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
         self.task: asyncio.Task[None] | None = None
-        self.ahead_bytes = 0  # bytes of the answer that were sent but not read yet
+        self.ahead_bytes = 0  # response bytes sent but not yet read
         self.may_send = asyncio.Event()
 
 
 class Inbox:
-    """The calls of all peers. `refuse` is called with the reason for each call that is not answered."""
+    """The incoming calls of all peers. `reject` is called with the error for each call that is not handled."""
 
     def __init__(self, refuse: Callable[[int, int, TaskdError], None]) -> None:
         self._refuse = refuse
@@ -49,14 +49,13 @@ class Inbox:
         self._size_bytes = 0
 
     def get(self, node_id: int, call: int) -> Incoming | None:
-        """A call in progress."""
         return self._calls.get(node_id, {}).get(call)
 
     def begin(self, node_id: int, request: msg.Request) -> Incoming | None:
         """Add a new call. Returns it if it is complete."""
         calls = self._calls.get(node_id, {})
         if request.call in calls:
-            return None  # A call number must be used only once, so this request cannot be answered.
+            return None  # A call ID must not be reused, so there is no way to respond.
         if len(calls) >= CALLS_PER_PEER_MAX or self.open >= CALLS_MAX:
             whose = f"{len(calls)} calls of this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls of other nodes"
             self._refuse(node_id, request.call, Overloaded(f"{whose} are in progress"))
@@ -71,7 +70,7 @@ class Inbox:
         return self._admit_bytes(incoming, len(request.body), is_whole=request.last)
 
     def add_part(self, node_id: int, part: msg.RequestPart) -> Incoming | None:
-        """Add more of a call's body. Returns the call if it is complete."""
+        """Append to a call's body. Returns the call if it is complete."""
         incoming = self.get(node_id, part.call)
         if incoming is None or incoming not in self._unfinished:
             return None
@@ -81,7 +80,7 @@ class Inbox:
         return self._admit_bytes(incoming, len(part.body), is_whole=part.last)
 
     def _admit_bytes(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
-        """Count received bytes, and refuse the call if they exceed a limit. Returns the call if it is complete."""
+        """Count received bytes, and reject the call if they exceed a limit. Returns the call if it is complete."""
         incoming.size_bytes += by_bytes
         self._size_bytes += by_bytes
         error = self._enforce_limits(incoming) if incoming.size_bytes else None
@@ -94,9 +93,9 @@ class Inbox:
         return incoming
 
     def _enforce_limits(self, incoming: Incoming) -> TaskdError | None:
-        """Return the error if this call exceeds a size limit.
+        """Return an error if this call exceeds a size limit.
 
-        If all bodies together are too large, other calls that have been incomplete for too long are dropped first.
+        If the global limit is exceeded, stale incomplete calls are dropped first.
         """
         if incoming.size_bytes > BODY_BYTES_MAX:
             return TooLarge(f"a relayed body is limited to {BODY_BYTES_MAX} bytes")
@@ -116,7 +115,7 @@ class Inbox:
         self._refuse(incoming.node_id, incoming.request.call, error)
 
     def remove(self, incoming: Incoming) -> None:
-        """A call has ended or is no longer wanted. Can be called more than once."""
+        """Remove a finished or abandoned call. Idempotent."""
         calls = self._calls.get(incoming.node_id, {})
         if calls.get(incoming.request.call) is not incoming:
             return
@@ -135,12 +134,12 @@ class Inbox:
             incoming.timer = None
 
     def cancel(self, incoming: Incoming) -> None:
-        """Remove a call whose caller no longer waits, and stop answering it."""
+        """Remove a call that its caller abandoned, and cancel its handler."""
         self.remove(incoming)
         if incoming.task is not None:
             incoming.task.cancel()
 
     def peer_down(self, node_id: int) -> None:
-        """All calls of a peer have ended."""
+        """Cancel all calls from a disconnected peer."""
         for incoming in list(self._calls.get(node_id, {}).values()):
             self.cancel(incoming)

@@ -1,4 +1,4 @@
-"""Reads the output of tasks from other nodes: the leader sends an internal request to the worker that has the files."""
+"""Reads task output from other nodes: the leader sends an internal request to the worker that has the files."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from taskd.util.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
-STEP_BYTES = 8 << 10  # Bytes parsed at a time, because a hostile worker can fill an answer with tiny frames.
-_OFFSET_BYTES = 8  # Each frame of an answer has an offset, big-endian, and the output from there on.
+STEP_BYTES = 8 << 10  # Bytes parsed at a time, because a hostile worker can fill a response with tiny frames.
+_OFFSET_BYTES = 8  # Each response frame holds a big-endian offset followed by the output at that offset.
 _KIND = "output of tasks"  # for FailedRequests
 _NOBODY = Caller("", False)
 
 
 def output_request(task_id: bytes, attempt: int, stream: str, offset: int, follow: bool) -> ApiRequest:
-    """The request to a worker."""
+    """Build the internal request that reads an attempt's output from a worker."""
     query = {"offset": str(offset), "follow": "1" if follow else "0"}
     return ApiRequest("GET", f"{PREFIX}{task_id.hex()}/{attempt}/{stream}", query, _NOBODY)
 
 
 def answer_output(request: ApiRequest, read_output: ReadOutput | None, failures: FailedRequests) -> ApiResponse:
-    """The answer of the worker. Raises NotFound, InvalidRequest."""
+    """Handle an output request on the worker. Raises NotFound, InvalidRequest."""
     if read_output is None:
         raise NotFound("this node is not a worker")
     try:
@@ -46,7 +46,7 @@ def answer_output(request: ApiRequest, read_output: ReadOutput | None, failures:
 
 
 async def _encode(chunks: AsyncIterator[tuple[int, bytes]], failures: FailedRequests) -> AsyncIterator[bytes]:
-    """Yield each chunk of output as a frame with its offset, and record in `failures` whether reading has worked."""
+    """Yield each output chunk as a frame with its offset, and record success or failure in `failures`."""
     try:
         async for offset, data in chunks:
             yield framed(offset.to_bytes(_OFFSET_BYTES) + data)
@@ -60,7 +60,7 @@ async def _encode(chunks: AsyncIterator[tuple[int, bytes]], failures: FailedRequ
 
 
 async def read_answer(response: ApiResponse) -> AsyncIterator[tuple[int, bytes]]:
-    """The chunks of output in the answer of a worker, each with its offset. Raises NotFound, Unavailable."""
+    """Yield (offset, chunk) pairs from a worker's output response. Raises NotFound, Unavailable."""
     received = bytearray()
     part: bytes | None = response.body
     try:
@@ -83,7 +83,7 @@ async def read_answer(response: ApiResponse) -> AsyncIterator[tuple[int, bytes]]
 
 
 def error_of(response: ApiResponse) -> TaskdError:
-    """The error in the answer of another node."""
+    """Convert another node's error response to an exception."""
     try:
         body = read_error(response.body).error
     except msgspec.DecodeError:

@@ -1,4 +1,4 @@
-"""Sends a query of the leader to another node, as an internal request."""
+"""Sends a query from the leader to another node as an internal request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ANSWER_BYTES_MAX = 8 << 20
 
 
 async def ask_node(calls: Calls, node_id: int, path: str, query: msgspec.Struct) -> bytes:
-    """The answer as msgpack. Raises NotFound, Unavailable."""
+    """Send a query to a node and return its msgpack response. Raises NotFound, Unavailable."""
     request = ApiRequest("POST", path, {}, Caller("", is_admin=False), msgspec.msgpack.encode(query))
     response = await calls.ask(node_id, request)
     body = bytearray(response.body)

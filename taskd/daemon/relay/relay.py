@@ -1,9 +1,8 @@
-"""Sends requests to the leader, and again to the next leader if the leader changes.
+"""Forwards requests to the leader, and retries them with the next leader after a failover.
 
-A request can safely be answered twice: the ids of its new tasks follow from its `first_id`, and everything else
-describes a wanted state. So clients only notice a short delay when a leader fails. Streams that have started are
-handled by their kind: results are requested again and each is passed on once, events continue with those of the next
-leader, and other streams end with an error.
+Requests are idempotent: the IDs of new tasks derive from `first_id`, and everything else describes a desired state.
+Clients therefore see only a short delay when a leader fails. Streams in progress are handled by kind: results are
+requested again and deduplicated, events continue from the next leader, and other streams end with an error.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell
 from taskd.errors import NoLeader, Stopping, Unavailable
 
-LEADER_WAIT_S = 10.0  # Longer than any change of leaders. After that, the client gets the error NoLeader.
-PAUSE_FIRST_S = 0.05  # The first pause before the same leader is asked again. The pause doubles each time.
+LEADER_WAIT_S = 10.0  # Longer than any failover. After that, the client gets NoLeader.
+PAUSE_FIRST_S = 0.05  # Delay before retrying the same leader. It doubles each time.
 PAUSE_MAX_S = 0.5
-END_WAIT_S = 2.0  # Time to wait for a new leader after an event stream has ended, in case its sender no longer leads.
+END_WAIT_S = 2.0  # How long to wait for a new leader after an event stream ends, in case its sender was deposed.
 
-# Identifies the lines that must be passed on only once: a task's result, and the list of accepted tasks. Lines with
-# counts can repeat, so they do not match.
+# Matches the lines to deduplicate: a task's result, and the list of accepted tasks. Lines with counts can repeat, so
+# they do not match.
 _LINE_ID = re.compile(rb'^\{"(?:id":"[0-9a-f-]{36}"(?!,"count")|ids":)', re.MULTILINE)
 _ERROR_LINE = re.compile(rb'^\{"error":.*\n', re.MULTILINE)
 
 
 class Relay:
-    """Finds answers for requests of local clients. `answer_locally` answers if this node leads."""
+    """Forwards local clients' requests to the leader. `handle_locally` is used if this node is the leader."""
 
     def __init__(
         self, shell: Shell, calls: Calls, answer_locally: Callable[[ApiRequest], Awaitable[ApiResponse]]
@@ -46,18 +45,18 @@ class Relay:
         self.answer_locally = answer_locally
 
     async def ask(self, request: ApiRequest) -> ApiResponse:
-        """The answer of the leader. Raises NoLeader if there is none for ten seconds, Unavailable, Stopping."""
+        """Return the leader's response. Raises NoLeader after ten seconds without one, Unavailable, Stopping."""
         relayed = _RelayedRequest(self, request)
         response = await relayed.answer()
         if response.stream is None:
             return response
         parts = _stream_across_leaders(relayed, response)
-        await anext(parts)  # Closing a generator that has not started would not close the answer of the leader.
+        await anext(parts)  # Closing an unstarted generator would not close the leader's response.
         return ApiResponse(response.status, response.content_type, stream=parts)
 
 
 class _RelayedRequest:
-    """One request, until it is completely answered."""
+    """The retry state of one relayed request."""
 
     def __init__(self, relay: Relay, request: ApiRequest) -> None:
         self.request = request
@@ -67,19 +66,19 @@ class _RelayedRequest:
         self._started_at = self._clock()
         self._give_up_at: float | None = None
         self._pause_s = PAUSE_FIRST_S
-        self._last_asked: object = None  # the term that was asked last
-        self._broken_off_by: object = None  # a term that is not asked again
+        self._last_asked: object = None
+        self._broken_off_by: object = None  # never retried
 
     @property
     def _leadership(self) -> object:
-        """The current leader and its term, as a value to compare: it differs after each election."""
+        """The current leader and term, as an opaque value that changes with each election."""
         return (self.shell.leader, self.shell.term)
 
     async def answer(self) -> ApiResponse:
-        """Send the request to the leader, and retry until it or a later leader answers.
+        """Send the request to the leader, retrying until it or a later leader responds.
 
-        Each time the request is repeated, its waiting time is reduced by the time that has passed since it arrived.
-        Raises NoLeader, Unavailable, Stopping.
+        On each retry, the request's wait time is reduced by the time since it arrived. Raises NoLeader, Unavailable,
+        Stopping.
         """
         while True:
             started_at = self._clock()
@@ -89,14 +88,14 @@ class _RelayedRequest:
             self._last_asked = self._leadership
             response = await self._ask_once(request) if self._last_asked != self._broken_off_by else None
             if response is not None:
-                self._give_up_at = None  # If a stream breaks later, the time starts again.
+                self._give_up_at = None  # If a stream breaks later, the timeout starts over.
                 return response
             if self.shell.exited.done():
                 raise Stopping()
             await self._wait(started_at)
 
     async def _ask_once(self, request: ApiRequest) -> ApiResponse | None:
-        """Ask the current leader. None if there is none, if it no longer leads, or if the call breaks off."""
+        """Send the request to the current leader. Return None if there is none, it was deposed, or the call failed."""
         leader = self.shell.leader
         try:
             if leader is None:
@@ -108,15 +107,15 @@ class _RelayedRequest:
         except PeerLost:
             return None
         except BrokenOff:
-            # The cause may be a bug in the leader, which another request would only trigger again.
+            # The cause may be a bug in the leader, which a retry would only trigger again.
             self._broken_off_by = self._last_asked
             return None
         return None if says_no_leader(response) else response
 
     async def _wait(self, started_at: float) -> None:
-        """Wait for another leader, or for a moment before the same one is asked again."""
+        """Wait for a new leader, or back off before retrying the same one."""
         now = self._clock()
-        # If the request was being answered for a long time, this failure is a new one, and gets the full wait.
+        # If the request ran for a long time before failing, treat this as a new failure with the full timeout.
         if self._give_up_at is None or now - started_at > LEADER_WAIT_S:
             self._give_up_at = now + LEADER_WAIT_S
             self._pause_s = PAUSE_FIRST_S
@@ -130,17 +129,17 @@ class _RelayedRequest:
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     async def has_leader_changed(self) -> bool:
-        """Whether the leader that was asked last no longer leads. Waits a moment for that."""
+        """Whether the leader changed since the request was last sent. Waits briefly for a change."""
         if self._leadership == self._last_asked and not self.shell.exited.done():
             await self.shell.subscriptions.wait_for_leader(END_WAIT_S)
         return self._leadership != self._last_asked and not self.shell.exited.done()
 
 
 async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
-    """Yield an empty part, and then the leader's streamed answer. If that breaks off, ask the next leader.
+    """Yield an empty part, then the leader's streamed response, resuming with the next leader if it is interrupted.
 
-    Results continue without duplicates, and events continue with those of the new leader. Any other stream is requested
-    again only if nothing has been passed on yet.
+    Results continue without duplicates, and events continue from the new leader. Any other stream is retried only if
+    nothing has been forwarded yet.
     """
     route, _ = find_route(relayed.request.method, relayed.request.path)
     is_event_stream = route.resumes == "events"
@@ -185,7 +184,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
 
 
 def _leader_change_event(relayed: _RelayedRequest) -> bytes:
-    """The event that announces a new leader, if this request asks for such events."""
+    """Return the event that announces a new leader, or b"" if the request does not subscribe to such events."""
     shell = relayed.shell
     if shell.leader is None or shell.term is None:
         return b""
@@ -193,16 +192,16 @@ def _leader_change_event(relayed: _RelayedRequest) -> bytes:
 
 
 class _ResultDeduplicator:
-    """Passes on complete lines. The result of each task is passed on once, whichever leader sends it."""
+    """Forwards complete lines, emitting each task's result only once across leaders."""
 
     def __init__(self) -> None:
         self.has_ended_early = False  # whether the last line was an Unavailable error
-        self._sent_ids: set[bytes] = set()  # the ids of the lines that were passed on
-        self._is_first_leader = True  # True while the first leader answers, so no line can be a duplicate.
+        self._sent_ids: set[bytes] = set()  # IDs of the forwarded lines
+        self._is_first_leader = True  # The first leader's lines cannot be duplicates.
         self._half_line = b""
 
     def restart(self) -> None:
-        """The answer of another leader follows."""
+        """Prepare for a response from another leader."""
         self._is_first_leader = False
         self.has_ended_early = False
         self._half_line = b""
@@ -210,7 +209,7 @@ class _ResultDeduplicator:
     def take_new_lines(self, part: bytes) -> bytes:
         """Take the next part of the stream, and return the complete lines that the client has not received yet.
 
-        An Unavailable error is not passed on. It sets `has_ended_early`, so that the request is repeated.
+        An Unavailable error is not forwarded. It sets `has_ended_early`, so that the request is retried.
         """
         data = self._half_line + part
         end = data.rfind(b"\n") + 1
@@ -226,7 +225,7 @@ class _ResultDeduplicator:
         return lines
 
     def _note_if_new(self, line: bytes) -> bool:
-        """Remember the id of a line, and return whether it was new. A line without an id always counts as new."""
+        """Record a line's ID and return whether it was new. A line without an ID always counts as new."""
         found = _LINE_ID.match(line)
         if found is None:
             return True

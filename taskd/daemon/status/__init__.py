@@ -1,1 +1,1 @@
-"""What a daemon reports about itself and the cluster."""
+"""Status reporting for the daemon and the cluster."""

@@ -1,4 +1,4 @@
-"""Notices that this machine's clock was set. Delays, deadlines and schedules follow that clock."""
+"""Detects jumps of the system clock, which affect delays, deadlines and schedules."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from taskd.util.formats.problem import Problem
 from taskd.util.formats.values import format_duration
 
 JUMP_S_MIN = 10.0
-ACCEPTED_AFTER_S = 600.0  # A clock that stays where it has jumped to was probably corrected.
+ACCEPTED_AFTER_S = 600.0  # A jump that persists this long was probably a correction.
 
 
 class ClockJumps:
@@ -18,9 +18,9 @@ class ClockJumps:
         self._jumped_at = 0.0  # monotonic
 
     def problems(self, offset_s: float, now: float) -> list[Problem]:
-        """Record the current offset, and report a jump of the clock.
+        """Record the current offset, and report a clock jump.
 
-        A jump is a problem until the clock has jumped back, or for ACCEPTED_AFTER_S.
+        A jump is a problem until the clock jumps back or ACCEPTED_AFTER_S has passed.
         """
         if abs(offset_s - self._offset_s) >= JUMP_S_MIN:
             self._jumped_at = now

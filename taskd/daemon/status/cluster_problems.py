@@ -1,4 +1,4 @@
-"""Finds the problems that belong to the whole cluster, or that only another node can see."""
+"""Finds cluster-wide problems, and node problems that only another node can see."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from taskd.transport.refused_nodes import VERSION_ADVICE
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.values import format_duration
 
-CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.
-RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.
-STOPPED_S = 600.0  # A worker that was stopped in good order gets this time, because its machine may be rebooting.
-# A deadlock is reported only after this time. A parent that submits a task and keeps computing often ends sooner.
+CLOCK_OFFSET_S_MAX = 1.0  # Larger clock offsets make timestamps from different nodes confusing.
+RECONNECT_S = 10.0  # Time for a node to restart or find a new leader before it counts as lost.
+STOPPED_S = 600.0  # Grace period for a cleanly stopped worker, whose machine may be rebooting.
+# Delay before reporting a deadlock. A parent that submits a task and keeps computing often finishes sooner.
 DEADLOCK_S = 15.0
 NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
@@ -44,7 +44,7 @@ SYMPTOMS = {
     ),
 }
 
-Found = tuple[int | None, Problem]  # with the id of the node that has the problem; None for the cluster
+Found = tuple[int | None, Problem]  # the affected node's ID, or None for the whole cluster
 
 
 class ClusterProblems:
@@ -64,7 +64,7 @@ class ClusterProblems:
         self._leads_since: float | None = None  # monotonic
 
     def find_slowly(self) -> list[Found]:
-        """The problems of tasks and schedules, which take longer to find. To be called every few seconds."""
+        """Find task and schedule problems, which are costly to compute. Call this every few seconds."""
         scheduler = self._shell.node.scheduler
         if scheduler is not None:
             self._views.note_peers()
@@ -88,7 +88,7 @@ class ClusterProblems:
         ]
 
     def find(self) -> Iterator[Found]:
-        """The problems that are quick to find: of the leader, the nodes and replication. The most urgent come first."""
+        """Find the cheap problems (leader, nodes and replication), most urgent first."""
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, self._no_leader(scheduler)
@@ -123,16 +123,16 @@ class ClusterProblems:
         others = [view for view in self._views.schedulers() if view.replication != "leading"]
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
-            # While tasks are refused, it would be wrong to say that they are on one disk.
+            # While tasks are rejected, it would be wrong to say that they are on one disk.
             what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
             yield None, Problem("single_replica", f"{what} ({stages})", "taskd cluster status")
         for node_id, text in self._files_problems().items():
             yield node_id, Problem("file_replication", text, "run `taskd doctor` on each scheduler")
 
     def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
-        """Report the workers and schedulers that should be connected, and have been away for RECONNECT_S.
+        """Report workers and schedulers that should be connected but have been away for RECONNECT_S.
 
-        Stopped and drained workers are left out. A new leader first gives all nodes that time to find it.
+        Stopped and drained workers are excluded. A new leader first gives all nodes that long to find it.
         """
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
@@ -154,10 +154,10 @@ class ClusterProblems:
                 yield node_id, Problem("node_lost", "not connected", advice, since_utc=seen_utc)
 
     def _stopped_workers(self, scheduler: Scheduler) -> Iterator[Found]:
-        """Workers that were stopped in good order, and have not come back."""
+        """Report workers that were stopped cleanly and have not come back."""
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
-        # A machine whose roles have changed has a new node id. Its old id remains as a stopped worker.
+        # A machine whose roles changed has a new node ID. Its old ID remains as a stopped worker.
         present = {worker.name for worker in scheduler.registry if worker.is_connected}
         advice = (
             "start it. If it is off on purpose: taskd node drain NAME. If it is gone for good: taskd node forget NAME"
@@ -174,7 +174,7 @@ class ClusterProblems:
     def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
         """Report the nodes that keep losing their connection.
 
-        The kind is that of a lost node, so that a longer gap is not announced as a new problem.
+        This uses the same kind as a lost node, so that a longer outage is not announced as a new problem.
         """
         node_ids = {worker.node_id for worker in _workers_in_service(scheduler)}
         node_ids.update(view.node_id for view in self._views.schedulers())
@@ -192,7 +192,7 @@ class ClusterProblems:
                 yield peer.node.node_id, Problem("other_version", text, VERSION_ADVICE)
 
     def _clock_offsets(self) -> Iterator[Found]:
-        own = self._shell.node.info.name  # Name this node, because the user may have asked another one.
+        own = self._shell.node.info.name  # Identify this node, because the user may have queried another one.
         for peer in self._peers():
             offset_s = peer.clock_offset_s or 0.0
             if abs(offset_s) > CLOCK_OFFSET_S_MAX:
@@ -203,7 +203,7 @@ class ClusterProblems:
 
 
 def _workers_in_service(scheduler: Scheduler) -> Iterator[KnownWorker]:
-    """The workers that should be connected, because nobody has stopped or drained them."""
+    """Yield the workers that should be connected: those that were neither stopped nor drained."""
     for worker in scheduler.registry:
         if not worker.has_stopped and worker.drain_reason is None:
             yield worker
@@ -241,9 +241,9 @@ def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[Found]:
 
 
 def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
-    """Report tasks that do not start or make no progress.
+    """Report tasks that do not start or make no progress, one problem per machine and owner.
 
-    One problem for each machine and owner. A full store is the problem of the leader, not of the worker.
+    A full file store is attributed to the leader, not the worker.
     """
     for stalled in stalled_tasks(leader, now_utc):
         text, remedy = SYMPTOMS[stalled.symptom]
@@ -260,7 +260,7 @@ def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
 
 
 def _deferred_failures(leader: Leader) -> Iterator[Found]:
-    """Report each absent worker for which tasks wait instead of failing."""
+    """Report each disconnected worker whose tasks are waiting instead of failing."""
     tasks = leader.task_cache.deferred.values()
     counts = Counter(worker for task in tasks for worker in leader.deferred_failures.awaited_workers(task))
     for worker, count in counts.items():
@@ -276,7 +276,7 @@ def _deferred_failures(leader: Leader) -> Iterator[Found]:
 
 
 def _overdue_copies(leader: Leader) -> Iterator[Found]:
-    """Report tasks with `resume` whose directory has no recent copy. One problem for each worker and owner."""
+    """Report `resume` tasks that have no recent snapshot, one problem per worker and owner."""
     tasks = {(it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.with_copy_problems()}
     for (node_id, owner), task in tasks.items():
         text = f"a task of {owner} with --resume has no recent copy, so its work would be lost with this machine"
@@ -289,7 +289,7 @@ def _overdue_copies(leader: Leader) -> Iterator[Found]:
 
 
 def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
-    """Tasks that would wait for ever, because the worker with their newest state takes no tasks."""
+    """Report tasks that would wait forever because the worker with their newest state is drained."""
     for side_queue in leader.task_cache.queue.side_queues():
         task = side_queue.first()
         worker = leader.rules.awaited_by(task) if task is not None else None
@@ -303,9 +303,9 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:
-    """Report workers on which an owner's tasks keep failing.
+    """Report workers on which an owner's tasks keep failing, one problem per worker and owner.
 
-    One problem for each worker and owner. The type and the error belong to a task, so they are private.
+    The task's type and error are private, so they go in the detail.
     """
     for failing in leader.failing_workers.listed():
         text = f"{'tasks of a sweep' if failing.is_sweep else 'calls'} of {failing.owner} fail here"
@@ -333,7 +333,7 @@ def _unknown_tasks(leader: Leader) -> Iterator[Found]:
 def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[Found]:
     """Report schedules that cannot run.
 
-    One problem for each owner, so that one user cannot fill the list. Names of schedules are private.
+    There is one problem per owner, so that one user cannot fill the list. Schedule names are private.
     """
     by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
     for stuck in leader.schedules.stuck(now_utc):

@@ -1,4 +1,4 @@
-"""Makes the user's view of the cluster from the state of a node: nodes, queues, leader, copies."""
+"""Builds the user-facing cluster view from a node's state: nodes, queues, leader and replicas."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ from taskd.worker.runner.supervisor_client import SupervisorClient
 
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas requires one"
 NO_COPY = "new tasks are refused: min_replicas requires a copy, and the database has no synchronous_standby_names"
-SCHEMAS_REMEMBERED = 1000  # Schemas that were checked for validity; up to 64 KiB each.
+SCHEMAS_REMEMBERED = 1000  # Cached schema validity checks; each schema is up to 64 KiB.
 OFFER_POLL_S = 0.01
 NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
@@ -92,7 +92,7 @@ class ClusterViews:
         self._peers = peers
         self._state_dir = state_dir
         self._supervisor = supervisor
-        # Schedulers by id: their names, and when they were last connected, UTC.
+        # Scheduler ID -> its name and when it was last connected (UTC).
         self._sightings: dict[int, _Sighting] = {}
         self._peers_seen_utc: dict[int, float] = {}  # when each node was last connected to this node
 
@@ -102,7 +102,7 @@ class ClusterViews:
         return self._node.scheduler
 
     def node_name(self, node_id: int) -> str:
-        """The name of a node, or its id as text."""
+        """Return a node's name, or its ID as a string if the name is unknown."""
         if node_id == self._node.info.node_id:
             return self._node.info.name
         scheduler = self._node.scheduler
@@ -115,7 +115,7 @@ class ClusterViews:
         return next((peer.node.name for peer in self._peers() if peer.node.node_id == node_id), str(node_id))
 
     def handlers(self) -> list[HandlerView]:
-        """The types of handlers and of services that are up. Handlers with an invalid schema are left out."""
+        """Return the available handler and service types, omitting handlers with an invalid schema."""
         found: dict[tuple[str, str, bytes, int, float], HandlerView] = {}
         for worker in self._scheduler.registry:
             if not worker.is_connected:
@@ -126,7 +126,7 @@ class ClusterViews:
             )
             for handler in (*worker.offer.handlers, *services):
                 if not _is_json_object(handler.schema):
-                    continue  # From a malicious worker: the schema would break this answer for all users.
+                    continue  # A malicious worker's schema would break this response for all users.
                 key = (handler.type, handler.version, handler.schema, handler.retries, handler.timeout_s)
                 view = found.get(key)
                 if view is None:
@@ -155,8 +155,9 @@ class ClusterViews:
     # -- Schedulers ----------------------------------------------------------------------------------------------------
 
     def schedulers(self) -> list[SchedulerView]:
-        """All known schedulers that were not forgotten: the leader first, then by id, which is the order in which they
-        would lead."""
+        """Return all known schedulers that were not forgotten: the leader first, then in order of succession
+        (by ID).
+        """
         connected = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
         scheduler = self._node.scheduler
         own = self._node.info
@@ -174,7 +175,7 @@ class ClusterViews:
     def _update_sightings(self, connected: dict[int, str]) -> None:
         """Update when each scheduler was last seen, and drop unregistered ones that have been away for AWAY_MAX_S.
 
-        The database has these times too, but is updated only now and then, so this node may know newer ones.
+        The database has these times too, but is updated infrequently, so this node's may be newer.
         """
         now_utc = self._shell.utc()
         for node_id, name in connected.items():
@@ -185,12 +186,12 @@ class ClusterViews:
         for node_id, sighting in list(self._sightings.items()):
             if sighting.seen_utc > now_utc - AWAY_MAX_S:
                 continue
-            # A scheduler that the cluster has stored stays until it is forgotten. Workers do not hear of that.
+            # A scheduler stored by the cluster stays until it is forgotten. Workers are not notified of that.
             if scheduler is None or not scheduler.nodes.is_scheduler(node_id):
                 del self._sightings[node_id]
 
     def _merge_stored_sightings(self, scheduler: Scheduler) -> None:
-        """Take over what the cluster has stored about schedulers, where it is newer than this node's observations."""
+        """Adopt the cluster's stored scheduler sightings where they are newer than this node's."""
         for row in scheduler.nodes.values():
             sighting = self._sightings.get(row.node_id)
             if sighting is not None and sighting.seen_utc >= row.seen_utc:
@@ -203,7 +204,7 @@ class ClusterViews:
     def _scheduler_view(
         self, node_id: int, name: str, is_connected: bool, seen_utc: float, standby: StandbyView | None
     ) -> SchedulerView:
-        """Describe one scheduler. `standby` is its progress in replication, which only the leader knows."""
+        """Describe one scheduler. `standby` is its replication progress, which only the leader knows."""
         stage = self._replication(node_id, is_connected, standby)
         # The lag in commits and in seconds; None if it is unknown.
         lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
@@ -214,7 +215,7 @@ class ClusterViews:
         return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, copied)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
-        """A scheduler's stage of replication, or None if this node cannot know it."""
+        """Return a scheduler's replication stage, or None if this node cannot know it."""
         scheduler = self._node.scheduler
         is_self = node_id == self._node.info.node_id
         if node_id == self._shell.leader:
@@ -231,7 +232,7 @@ class ClusterViews:
         return "catching_up" if self._shell.leads else None
 
     def _may_lead(self, node_id: int) -> bool:
-        """Whether a scheduler is eligible to lead. A node that is only a worker knows that of the leader alone."""
+        """Whether a scheduler is eligible to lead. A worker-only node knows this only about the leader."""
         scheduler = self._node.scheduler
         if scheduler is None:
             return node_id == self._shell.leader
@@ -247,9 +248,9 @@ class ClusterViews:
         return self._shell.leads and (worker is None or not worker.is_connected)
 
     def note_peers(self) -> None:
-        """Remember which nodes are connected now. To be called every few seconds, also on a standby.
+        """Record which nodes are connected now. Call this every few seconds, on standbys too.
 
-        A leader that dies cannot store when it has last seen them, and the stored times may be a day old.
+        A leader that dies cannot persist when it last saw them, and the stored times may be a day old.
         """
         self.schedulers()  # This updates when each scheduler was last seen.
         known = self._scheduler.nodes
@@ -277,7 +278,7 @@ class ClusterViews:
         return sorted(views, key=lambda view: (not view.is_leader, "scheduler" not in view.roles, view.node_id))
 
     def worker_sizes(self) -> dict[int, WorkerSize]:
-        """The CPUs and GPUs of each worker, for usage reports. Workers never seen with slots are left out."""
+        """Return each worker's CPUs and GPUs for usage reports, omitting workers never seen with slots."""
         return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
 
     async def drain(self, node_id: int, reason: str | None) -> None:
@@ -294,7 +295,7 @@ class ClusterViews:
         peer: PeerView | None,
         replica: SchedulerView | None,
     ) -> NodeView:
-        """Combine all that is known about a node. A source is None if the node is away, or lacks that role."""
+        """Combine everything known about a node. A source is None if the node is away or does not have that role."""
         is_self = node_id == self._node.info.node_id
         is_connected = is_self or peer is not None
         running = 0
@@ -336,7 +337,7 @@ class ClusterViews:
         )
 
     def _roles(self, node_id: int, info: NodeInfo | None) -> list[str]:
-        """The roles that a node announces, else those that the cluster has stored. Any other node is a worker."""
+        """Return the roles that a node announces, or else the stored ones. Unknown nodes are workers."""
         if info is not None:
             return list(info.roles)
         scheduler = self._node.scheduler
@@ -399,7 +400,7 @@ class ClusterViews:
         return find_handler(type, self._scheduler.registry)
 
     def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
-        """Whether a worker would refuse this task because of its owner or its origin."""
+        """Whether a worker would reject this task because of its owner or origin."""
         known = self._scheduler.registry.get(worker)
         return known is not None and bool(known.refused_kinds & kinds_of(spec.type, spec.owner, spec.origin))
 
@@ -432,7 +433,7 @@ class ClusterViews:
     # -- The whole cluster ---------------------------------------------------------------------------------------------
 
     def cluster(self) -> ClusterView:
-        """The cluster as this node knows it, without problems."""
+        """Return this node's view of the cluster, without problems."""
         info = self._node.info
         leader = self._shell.leader
         term = self._shell.term
@@ -474,7 +475,7 @@ class ClusterViews:
         )
 
     def _is_replicated(self) -> bool:
-        """Whether this node knows of a second copy of the tasks. A standby knows only whether it is such a copy."""
+        """Whether this node knows of a second replica of the tasks. A standby knows only whether it is one."""
         scheduler = self._node.scheduler
         if scheduler is None:
             return False
@@ -483,7 +484,7 @@ class ClusterViews:
         return scheduler.is_in_sync
 
     def refusal(self) -> Problem | None:
-        """Why this node, if it leads, accepts no new tasks."""
+        """Return the problem that makes this leader reject new tasks, if any."""
         scheduler = self._node.scheduler
         if not self._shell.leads or scheduler is None:
             return None
@@ -500,7 +501,7 @@ class ClusterViews:
         return None
 
     def problems(self) -> list[Problem]:
-        """The problem to report if this node is a standby and its disk is full. For the leader, see `refusal`."""
+        """Report a full disk if this node is a standby. For the leader, see `refusal`."""
         if self._shell.leads or not self.disk_full:
             return []
         return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]
@@ -510,14 +511,14 @@ class ClusterViews:
         return f"free some space on {self._node.info.name}: df -h {self._state_dir}"
 
     def check_free_space(self, free_bytes: int, least_bytes: int) -> None:
-        """Remember whether the scheduler's disk has enough space for new tasks."""
+        """Record whether the scheduler's disk has enough space for new tasks."""
         is_full = self._shell.lacks_room or free_bytes < least_bytes
         where = f"the disk of {self._state_dir} on {self._node.info.name}"
         sizes = f"{format_size(free_bytes)} free, {format_size(least_bytes)} needed"
         self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
 
     def why_nobody_leads(self) -> str:
-        """Why this node has no leader. To be called only while it has none."""
+        """Explain why this node has no leader. Only valid while it has none."""
         scheduler = self._node.scheduler
         if scheduler is None:
             names = self._connected_schedulers()
@@ -532,7 +533,7 @@ class ClusterViews:
         return scheduler.election.why_no_leader(monotonic())
 
     def dial_causes(self) -> set[DialCause]:
-        """The causes of the failed connections that `why_nobody_leads` names."""
+        """Return the causes of the connection failures that `no_leader_reason` lists."""
         if self._node.scheduler is not None or self._connected_schedulers():
             return set()
         return self._shell.mesh.dial_errors.causes(monotonic())
@@ -566,7 +567,7 @@ def _amounts(thousandths: dict[str, int]) -> dict[str, float]:
 
 @lru_cache(SCHEMAS_REMEMBERED)
 def _is_json_object(text: bytes) -> bool:
-    """Whether bytes from another node can be passed on as a JSON object."""
+    """Whether bytes from another node are a valid JSON object."""
     try:
         return isinstance(msgspec.json.decode(text), dict)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -578,7 +579,7 @@ def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
 
 
 def _size_of(worker: KnownWorker) -> WorkerSize:
-    """A worker's CPUs and GPUs in whole units, and how many calls of each handler share a slot."""
+    """Return a worker's CPUs and GPUs in whole units, and how many calls of each handler share a slot."""
     capacity = worker.offer.full_capacity
     concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
     return WorkerSize(

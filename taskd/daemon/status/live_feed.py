@@ -1,8 +1,7 @@
-"""The digest of `GET /v1/live`, made twice a second for all readers. summary.py computes its content.
+"""Produces the cluster summary for `GET /v1/live` twice a second, shared by all readers.
 
-Without readers, only the curves of the last minutes are kept.
-
-A *digest* is a summary of the cluster. Its *curves* are time series of running, waiting, ended and failed tasks.
+summary.py computes its content. Without readers, only the recent time series of running, waiting, finished and failed
+tasks are maintained.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
 from taskd.schema.problems import ProblemView, visible_problems
 
-PERIOD_S = 0.5  # Interval between digests. A submitted task appears on the page within a second.
-RATES_S = 2.0  # Rates of tasks are averaged over at least this time.
-SAME_S = 5.0  # A digest that has not changed is sent again after this time: readers see that it is still true.
+PERIOD_S = 0.5  # Interval between summaries. A submitted task appears on the page within a second.
+RATES_S = 2.0  # Task rates are averaged over at least this window.
+SAME_S = 5.0  # An unchanged summary is resent this often, so that readers know it is still current.
 STEP_S = 15
 STEPS = 60  # The curves cover the last 15 minutes.
-WAITS_PAUSE_FACTOR = 100  # Finding out why tasks wait may use at most a hundredth of a core.
+WAITS_PAUSE_FACTOR = 100  # Computing wait reasons may use at most 1% of a core.
 
 
 class _EndCounts(NamedTuple):
-    """How many tasks had ended at one moment, and how many of those had failed."""
+    """The number of finished and failed tasks at a point in time."""
 
     counted_at: float
     ended: int
@@ -42,17 +41,17 @@ class _EndCounts(NamedTuple):
 
 
 class LiveFeed:
-    """Makes the digest and hands it to readers."""
+    """Builds the cluster summary and broadcasts it to readers."""
 
     def __init__(self, shell: Shell, cluster: Callable[[], ClusterView], *, reads_own: bool) -> None:
         self._shell = shell
         self._cluster = cluster
         self._reads_own = reads_own
-        self._digest_wanted = asyncio.Event()  # set by a new reader, to get a digest at once
-        self._digest_ready = asyncio.Event()  # replaced by a new Event with each digest
+        self._digest_wanted = asyncio.Event()  # set by a new reader to get a summary immediately
+        self._digest_ready = asyncio.Event()  # replaced with each summary
         self._readers = 0
         self._latest: Live | None = None
-        # the latest digest as JSON, for each set of problems that a reader may see
+        # the latest summary as JSON, per set of visible problems
         self._encoded: dict[tuple[ProblemView, ...], bytes] = {}
         self._refreshed_at = 0.0
         self._sent_at = 0.0
@@ -66,12 +65,12 @@ class LiveFeed:
 
     @property
     def _leading_scheduler(self) -> Scheduler | None:
-        """Our scheduler, if it leads."""
+        """The local scheduler, if it is the leader."""
         scheduler = self._shell.node.scheduler
         return scheduler if scheduler is not None and scheduler.leads else None
 
     async def run(self) -> None:
-        """Keep the curves, and make digests while there are readers."""
+        """Maintain the time series, and build summaries while there are readers."""
         while True:
             self._digest_wanted.clear()
             scheduler = self._leading_scheduler
@@ -79,16 +78,16 @@ class LiveFeed:
                 self._refresh(scheduler, time.monotonic())
             else:
                 self._curves = LiveCurves(STEP_S, [], [], [], [])
-                self._wake_readers()  # Readers ask the next leader.
+                self._wake_readers()  # Readers move on to the next leader.
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._digest_wanted.wait(), PERIOD_S if self._readers else STEP_S)
 
     async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
-        """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
+        """Yield JSON summaries for as long as this node is the leader. A slow reader misses some."""
         self._readers += 1
         try:
             if time.monotonic() > self._refreshed_at + PERIOD_S:
-                self._latest = None  # The last digest is stale, because there were no readers.
+                self._latest = None  # The last summary is stale because there were no readers.
                 self._digest_wanted.set()
             while self._leading_scheduler is not None:
                 made = self._digest_ready
@@ -99,14 +98,14 @@ class LiveFeed:
             self._readers -= 1
 
     def _encoded_for(self, caller: Caller, live: Live) -> bytes:
-        """The digest as JSON, with the problems as this caller may see them. Callers with equal views share it."""
+        """Return the summary as JSON, with only the problems that `caller` may see. Cached per distinct view."""
         problems = visible_problems(live.problems, caller.user, is_admin=caller.is_admin)
         if problems not in self._encoded:
             self._encoded[problems] = encode(replace(live, problems=problems))
         return self._encoded[problems]
 
     def _refresh(self, scheduler: Scheduler, now: float) -> None:
-        """Make a new digest, and wake the readers if it has changed or the last one is SAME_S old."""
+        """Build a new summary, and wake the readers if it changed or the last one is RESEND_S old."""
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
@@ -118,7 +117,7 @@ class LiveFeed:
             self._next_step_at = now + STEP_S - PERIOD_S / 2
             running, _ = live.slots
             self._extend_curves(running, sum(wait.count for wait in live.waits))
-        # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a digest.
+        # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a summary.
         content = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
         if self._latest is None or content != self._sent_content or now > self._sent_at + SAME_S:
             self._sent_content = content
@@ -138,7 +137,7 @@ class LiveFeed:
             del curve[:-STEPS]
 
     def _update_rates(self, scheduler: Scheduler, now: float) -> None:
-        """Update the rates: how many tasks end and fail per second."""
+        """Update the rates of finished and failed tasks per second."""
         before = self._last_counts
         if now < before.counted_at + RATES_S:
             return

@@ -1,4 +1,4 @@
-"""Makes the user's view of a worker's machine: what is really used of it, and which tasks run there."""
+"""Builds the user-facing view of a worker's machine: its measured usage and running tasks."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from taskd.protocol.messages import Usage, id_text
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.schema.cluster import GpuView, NodeTask, UsageView
 
-TASKS_MAX = 10  # Tasks listed for one node. The limit keeps a list of a thousand nodes quick.
-OWNERS_MAX = 5  # Owners listed for one node.
+TASKS_MAX = 10  # Tasks listed per node. The limit keeps a list of a thousand nodes fast.
+OWNERS_MAX = 5  # Owners listed per node.
 
 
 def usage_view(usage: Usage | None) -> UsageView | None:
-    """A worker's report in the form of the API."""
+    """Convert a worker's usage report to its API form."""
     if usage is None:
         return None
     gpus = [
@@ -36,8 +36,10 @@ def usage_view(usage: Usage | None) -> UsageView | None:
 
 
 def used_amounts(usage: Usage | None) -> dict[str, tuple[float, float]]:
-    """What is used of a machine, and what it has: CPUs, bytes of memory, and GPUs. A GPU with half load counts as 0.5.
-    What the worker could not measure is left out."""
+    """Return a machine's (used, total) CPUs, memory bytes and GPUs. A GPU at half load counts as 0.5.
+
+    Resources that the worker could not measure are omitted.
+    """
     if usage is None:
         return {}
     loads = [gpu.load for gpu in usage.gpus if gpu.load is not None]
@@ -50,7 +52,7 @@ def used_amounts(usage: Usage | None) -> dict[str, tuple[float, float]]:
 
 
 def used_totals(workers: Iterable[KnownWorker]) -> dict[str, tuple[float, float]]:
-    """`used_amounts` of these machines together."""
+    """Sum `used_amounts` over these workers."""
     totals: dict[str, tuple[float, float]] = {}
     for worker in workers:
         for name, (used, whole) in used_amounts(worker.usage).items():
@@ -67,7 +69,7 @@ def gpus_outside(usage: Usage | None) -> list[str]:
 
 
 def node_tasks(worker: KnownWorker) -> list[NodeTask]:
-    """The tasks that have run longest on a worker."""
+    """Return a worker's longest-running tasks."""
     return [
         NodeTask(id_text(task.id), task.spec.owner, task.spec.name, command_text(task.spec))
         for task in islice(_running(worker), TASKS_MAX)
@@ -75,7 +77,7 @@ def node_tasks(worker: KnownWorker) -> list[NodeTask]:
 
 
 def node_owners(worker: KnownWorker) -> dict[str, int]:
-    """How many slots of a worker each owner has, for the owners that have most."""
+    """Return the number of slots that each of a worker's top owners occupies."""
     return dict(Counter(task.spec.owner for task in _in_slots(worker)).most_common(OWNERS_MAX))
 
 
@@ -84,8 +86,8 @@ def _running(worker: KnownWorker) -> Iterator[Task]:
 
 
 def _in_slots(worker: KnownWorker) -> Iterator[Task]:
-    """The tasks that occupy the worker's slots: the first of its assigned tasks. Thousands more may wait there.
+    """Return the tasks that occupy the worker's slots: its first assigned tasks. Thousands more may be queued.
 
-    A closed worker offers 0 slots and has no waiting tasks, so all its tasks count.
+    An unavailable worker offers 0 slots and has no queued tasks, so all of its tasks count.
     """
     return islice(worker.without_deliveries(), worker.offer.slots or None)

@@ -1,4 +1,4 @@
-"""Metrics for Prometheus. They are read when somebody asks, so they cost nothing otherwise."""
+"""Prometheus metrics. They are computed at scrape time, so they cost nothing otherwise."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class NodeCollector(Collector):
         self._hides_types = hides_types
 
     def text(self) -> bytes:
-        """The answer to `GET /metrics`."""
+        """Return the response body for `GET /metrics`."""
         return generate_latest(self)
 
     def collect(self) -> Iterator[Metric]:
@@ -111,7 +111,7 @@ class NodeCollector(Collector):
             yield from self._replication_metrics(scheduler)
 
     def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
-        """Fill a counter whose first label is the task type. If types are private, add them up under an empty type."""
+        """Fill a counter whose first label is the task type. If types are private, sum them under an empty type."""
         sums = Counter[tuple[str, ...]]()
         for (type, *others), count in counts:
             sums["" if self._hides_types else type, *others] += count
@@ -199,7 +199,7 @@ def _worker_state(worker: KnownWorker) -> str:
 
 
 def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:
-    """A family with a value for each combination of labels."""
+    """Add a sample to `family` for each combination of labels, and return it."""
     for labels, value in values:
         family.add_metric(labels, value)
     return family

@@ -1,8 +1,8 @@
-"""The one list of problems. `status`, `doctor`, `explain`, the dashboard, events and metrics all show it.
+"""The single problem list behind `status`, `doctor`, `explain`, the dashboard, events and metrics.
 
-Each node checks itself, and sends what it finds to all schedulers. The leader adds the problems of the whole cluster
-(cluster_problems.py). Nothing is stored: a problem is in the list for as long as a check finds it, as with the node
-conditions of Kubernetes.
+Each node checks itself and sends its findings to all schedulers. The leader adds cluster-wide problems
+(cluster_problems.py). Nothing is stored: like a Kubernetes node condition, a problem is listed for as long as a check
+finds it.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from taskd.transport.mesh import PeerView
 from taskd.util.formats.problem import Problem
 
 CHECK_S = 2.0
-# The list is limited because it is in many answers, and one worker key is enough to connect thousands of nodes.
+# The list is limited because many responses include it, and one worker key can connect thousands of nodes.
 LISTED_MAX = 500
 LISTED_CHARS_MAX = 200_000
 BUG = Problem("bug", "a check has failed, so this list may be incomplete", "please report the error in the log there")
 TOO_MANY = Problem("more", "more problems exist than this list can hold", "see `taskd status` on each machine")
 
 Check = Callable[[], Iterable[Problem]]
-"""Finds the current problems of one part of this node. It is called several times a second, and must not block."""
+"""Returns one component's current problems. Called several times a second, so it must not block."""
 
 _Key = tuple[int | None, str, str]  # node id, kind, subject
 _Finding = TypeVar("_Finding")
 
 
 class ProblemList:
-    """The problems that this node knows: all of them if it leads, otherwise its own."""
+    """The problems known to this node: all of them on the leader, otherwise only local ones."""
 
     def __init__(
         self,
@@ -51,26 +51,26 @@ class ProblemList:
         self._node_name = node_name
         self._cluster_problems = cluster_problems
         self._checks: list[Check] = []
-        # Problems of tasks, cached because finding them takes too long for each request.
+        # Task problems, cached because they are too expensive to compute per request.
         self._task_problems: list[Found] = []
         self._has_bug = False
         self._first_seen_utc: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
 
     def add_checks(self, *checks: Check) -> None:
-        """Run these checks of this node from now on."""
+        """Register checks for this node."""
         self._checks += checks
 
     def current(self) -> list[ProblemView]:
-        """The problems now: those of the cluster, then those of this node, then those of other nodes."""
+        """Return the current problems: the cluster's, then this node's, then those of other nodes."""
         return list(self._by_key(self._of_cluster(), self._run_own_checks()).values())
 
     def own_problem(self, kind: str) -> Problem | None:
-        """The first problem of this kind that this node has now."""
+        """Return this node's first current problem of this kind."""
         return next((problem for problem in self._run_own_checks() if problem.kind == kind), None)
 
     async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
-        """Pass this node's problems to `report`, and announce changes of the list. Runs until cancelled."""
+        """Pass this node's problems to `report` and announce changes to the list, until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
             self._task_problems = self._run_guarded(self._cluster_problems.find_slowly)
@@ -85,14 +85,14 @@ class ProblemList:
                 self._announced = {}
 
     def _by_key(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> dict[_Key, ProblemView]:
-        """Merge all problems into one list without duplicates, which ends with TOO_MANY if it reaches a limit."""
+        """Merge and deduplicate all problems. If a limit is reached, the last item is TOO_MANY."""
         found: dict[_Key, ProblemView] = {}
         chars = 0
         for node_id, problem in self._all_in_order(of_cluster, own):
             if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
                 found[None, TOO_MANY.kind, ""] = self._view(None, self._with_first_seen(None, TOO_MANY))
                 break
-            # The first problem with a key wins, so that a node cannot replace what the leader has found out about it.
+            # The first problem with a key wins, so a node cannot override the leader's findings about it.
             found.setdefault((node_id, problem.kind, problem.subject), self._view(node_id, problem))
             chars += len(problem.text) + len(problem.advice) + len(problem.detail)
         return found
@@ -107,7 +107,7 @@ class ProblemList:
             yield from self._reported()
 
     def _reported(self) -> Iterator[tuple[int, Problem]]:
-        """The first problem of each other node, then the second, so that one node cannot crowd out the others."""
+        """Yield the peers' problems round-robin, so that one node cannot crowd out the others."""
         peers = [peer for peer in self._peers() if peer.problems]
         for index in range(NODE_PROBLEMS_MAX):
             for peer in peers:
@@ -129,7 +129,7 @@ class ProblemList:
         return tuple(self._with_first_seen(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
 
     def _run_guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
-        """Run a check. A check changes nothing that tasks depend on, so a bug in it must not end the daemon."""
+        """Run a check and catch its errors. Tasks do not depend on checks, so a bug in one must not kill the daemon."""
         try:
             return list(check())
         except Exception as error:
@@ -139,9 +139,9 @@ class ProblemList:
             return []
 
     def _with_first_seen(self, node_id: int | None, problem: Problem) -> Problem:
-        """The problem with its texts cut to their limits, and with the time when it was first found.
+        """Return the problem with its text truncated to the limits and its first-seen time filled in.
 
-        That time is remembered here, unless the check has set its own.
+        That time is tracked here, unless the check set it.
         """
         first_seen_utc = self._first_seen_utc.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
         return replace(problem, since_utc=problem.since_utc or first_seen_utc).bounded()
@@ -159,7 +159,7 @@ class ProblemList:
         )
 
     def _announce(self, found: dict[_Key, ProblemView]) -> None:
-        """Publish an event for each problem that has ended or begun since the last call."""
+        """Publish an event for each problem that cleared or appeared since the last call."""
         for key, view in self._announced.items():
             if key not in found:
                 self._publish("problem.ended", view)

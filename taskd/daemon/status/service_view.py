@@ -69,7 +69,7 @@ async def service_list(leader: Leader, now: float) -> ServiceList:
 
 
 def _failing_types(leader: Leader) -> defaultdict[int, set[str]]:
-    """By node ID: the types that have tripped a circuit breaker there, or are backing off after a 503."""
+    """Map node IDs to the types that tripped a circuit breaker there or are backing off after a 503."""
     failing = defaultdict[int, set[str]](set)
     for group in leader.rules.breakers.tripped.values():
         for node_id in group.suspects:
@@ -88,7 +88,7 @@ def _add_worker(
     """Add a worker's instances and tasks to `totals`, and return the instances without their statistics."""
     at_work = worker.at_work
     open_calls = Counter(task.spec.type for task in at_work)
-    # By type. The tasks are in the order of their dispatch, so the oldest is written last.
+    # Keyed by type. Tasks are in dispatch order, so reversing makes the oldest one win.
     ages_s = {task.spec.type: max(0.0, now_utc - task.record.attempts[-1].dispatched_utc) for task in reversed(at_work)}
     for type, assigned in Counter(task.spec.type for task in worker.assigned.values()).items():
         totals[type].open_calls += open_calls[type]

@@ -1,4 +1,4 @@
-"""The cluster at a glance, from what the leader counts anyway: it costs the same for ten tasks and for ten million."""
+"""Summarizes the cluster from the leader's existing counters, at a cost independent of the number of tasks."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
 from taskd.util.formats.natural_order import natural_key
 
-CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling classes.
+CLASSES_MAX = 50  # Wait reasons are computed for at most this many scheduling classes.
 OWNERS_MAX = 100
-AWAY_S = 86_400.0  # Machines that are away are shown for a day.
+AWAY_S = 86_400.0  # Disconnected machines are shown for a day.
 # This text reveals no task types or constraints.
 UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
@@ -34,7 +34,7 @@ NOT_READY = {
 
 
 class TaskRates(NamedTuple):
-    """How many tasks end in a second, and how many of those fail."""
+    """Finished and failed tasks per second."""
 
     ended_per_s: float
     failed_per_s: float
@@ -55,7 +55,7 @@ def digest(
     def is_shown(worker: KnownWorker) -> bool:
         if worker.is_connected or worker.assigned:
             return True
-        # A machine whose role has changed has a new node id. Its old id remains as a stopped worker.
+        # A machine whose role changed has a new node ID. Its old ID remains as a stopped worker.
         if worker.has_stopped and worker.name in connected:
             return False
         return utc - worker.seen_utc < AWAY_S
@@ -87,7 +87,7 @@ def digest(
 
 
 def _reserved_and_total(scheduler: Scheduler, workers: list[KnownWorker]) -> dict[str, tuple[float, float]]:
-    """For each resource except slots: how much tasks have reserved, and how much the cluster has."""
+    """Return the (reserved, total) amount of each resource except slots."""
     reserved = Counter[str]()
     for worker in workers:
         capacity = worker.offer.capacity if worker.is_connected else {}
@@ -117,7 +117,8 @@ def _node(worker: KnownWorker) -> LiveNode:
         name=worker.name,
         state=state,
         slots=slots,
-        running=min(worker.slots_taken, slots) if slots else worker.slots_taken,  # A closed worker offers no slots.
+        # An unavailable worker offers no slots.
+        running=min(worker.slots_taken, slots) if slots else worker.slots_taken,
         note=note,
         used={name: round(used / whole, 2) for name, (used, whole) in used_amounts(worker.usage).items()},
         owners=node_owners(worker),
@@ -126,20 +127,20 @@ def _node(worker: KnownWorker) -> LiveNode:
 
 
 def _schedulers(cluster: ClusterView) -> dict[str, bool]:
-    """Whether each scheduler is connected, by name."""
+    """Map each scheduler's name to whether it is connected."""
     connected = {replica.name for replica in cluster.replicas if replica.replication != "away"}
     return {replica.name: replica.name in connected for replica in cluster.replicas}
 
 
 def _disks(scheduler: Scheduler, cluster: ClusterView) -> int:
-    """On how many disks an accepted task is. Schedulers that share a database add no copy."""
+    """Return how many disks hold an accepted task. Schedulers that share a database add no replica."""
     if scheduler.outbox.is_shared:
         return 2 if cluster.durability == "replicated" else 1
     return 1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync")
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
-    """Each user's running and waiting tasks, the largest share first. `running` counts the cluster's busy slots."""
+    """Return each user's running and waiting tasks, largest share first. `running` is the number of busy slots."""
     policy = scheduler.registry.policy
     waiting = Counter[str]()
     for scheduling_class, count in scheduler.task_cache.queue.waiting().items():
@@ -148,7 +149,7 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
         progress = scheduler.progress(array.id)
         if progress is not None and progress.to_come:
             waiting[array.spec.owner] += progress.to_come
-    # Workers prefetch short tasks. Assume that the same part of each owner's assigned tasks is running.
+    # Workers prefetch short tasks. Assume that the same fraction of each owner's assigned tasks is running.
     running_part = min(1.0, running / max(1, sum(used["slots"] for used in policy.by_owner.values())))
     found = []
     for name in policy.by_owner.keys() | waiting.keys():
@@ -160,19 +161,19 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
 
 
 def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
-    """How many tasks of arrays have no row yet, by type, queue and owner."""
+    """Count unmaterialized array tasks by type, queue and owner."""
     found = Counter[tuple[str, str, str]]()
     for _, array in scheduler.task_cache.array_counts.with_array():
         progress = scheduler.progress(array.id)
         spec = array.spec
-        # If an array limits how many entries run at once, its later entries wait for that limit instead.
+        # If an array limits its concurrency, its later tasks are waiting for that limit instead.
         if progress is not None and progress.to_come and spec.array is not None and not spec.array.max_concurrent:
             found[spec.type, spec.queue, spec.owner] += progress.to_come
     return found
 
 
 def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
-    """Group the waiting tasks by the reason why they wait. Tasks that can never run come first, then large groups.
+    """Group the waiting tasks by reason. Tasks that can never run come first, then large groups.
 
     `tasks` counts the unfinished tasks by state. Only the CLASSES_MAX largest scheduling classes are examined.
     """
@@ -183,7 +184,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
     unready["deferred"] = min(len(scheduler.task_cache.deferred), unready["waiting"])
     unready["waiting"] -= unready["deferred"]
     for scheduling_class in scheduling_classes:
-        # Entries that have no row yet wait for the same reason as the queued ones.
+        # Unmaterialized array tasks wait for the same reason as the queued ones.
         more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += more
         unready["to_come"] -= more
@@ -197,7 +198,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
 def _wait_of_class(
     scheduler: Scheduler, scheduling_class: SchedulingClass, count: int, *, hides_types: bool
 ) -> LiveWait:
-    """Why the `count` ready tasks of a scheduling class wait. With `hides_types`, no type or task is revealed."""
+    """Explain why a scheduling class's `count` ready tasks wait. `hides_types` omits the type and task ID."""
     why = explain_ready(scheduler, scheduling_class)
     first_id = None if hides_types else scheduler.task_cache.queue.first(scheduling_class)
     return LiveWait(
@@ -213,7 +214,7 @@ def _wait_of_class(
 
 
 def _general_wait(count: int, reason: str, text: str) -> LiveWait:
-    """A group of waiting tasks of any type and queue."""
+    """Build a group of waiting tasks that is not specific to a type or queue."""
     return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False, left_s=None)
 
 

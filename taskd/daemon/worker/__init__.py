@@ -1,1 +1,1 @@
-"""The parts of a daemon that only a worker has."""
+"""Worker-only daemon components."""

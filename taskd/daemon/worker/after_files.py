@@ -1,4 +1,4 @@
-"""Collects the files that earlier tasks have returned, for an attempt of a task with `after_files`."""
+"""Collects the files returned by a task's dependencies, for an attempt with `after_files`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from taskd.files.manifest import read_manifest
 from taskd.schema.tasks import FILES_MAX, SnapshotFilesView
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
-LINES_BYTES = 256 << 10  # Results that are read in one step.
+LINES_BYTES = 256 << 10  # Bytes of results read per step.
 COPY_INDEX_BYTES_MAX = 64 << 20  # The daemon sends no heartbeat while it decodes an index.
 
 
@@ -41,13 +41,13 @@ _decode = msgspec.json.Decoder(_EarlierResult).decode
 
 
 async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes: OnBytes) -> int:
-    """Join the files of the earlier tasks into one temporary file, and return its descriptor.
+    """Concatenate the dependencies' files into one temporary file, and return its descriptor.
 
-    `results_path` has one result on each line. A task's files are inside its result, or in a stored archive, or, if it
-    has returned none, in the last copy of its directory. Raises OSError, TaskdError.
+    `results_path` has one result per line. A task's files are inline in its result, in a stored archive or, if it
+    returned none, in its last snapshot. Raises OSError, TaskdError.
     """
     with (
-        open(results_path, "rb") as results,  # noqa: ASYNC230  # opening a local file takes no time
+        open(results_path, "rb") as results,  # noqa: ASYNC230 # opening a local file is fast
         tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as joined,
     ):
         while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
@@ -70,7 +70,7 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
 async def _append_result(
     joined: BinaryIO, directory: str, files: ReturnedFiles, archives: ArchiveAccess, on_bytes: OnBytes
 ) -> None:
-    """Add a task's result, and the sent archives with its unchanged matches. The shim reports those that are gone."""
+    """Append a task's result and the sent archives that hold its unchanged matches. The shim reports missing ones."""
     with io.BytesIO(decompress(files.data)) if files.data else await _open(files.name, archives, on_bytes) as result:
         manifest = await asyncio.to_thread(read_manifest, result)
         _check_total_size(joined, result.seek(0, os.SEEK_END), archives.store.bytes_max)
@@ -88,7 +88,7 @@ async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> Binary
 
 
 async def _search_copy(copy: SnapshotFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
-    """Read the index of a copy of a task's directory, and find the files that match the task's `fetch` patterns."""
+    """Read a snapshot's index, and find the files that match the task's `fetch` patterns."""
     with await _open(copy.index, archives, on_bytes) as index:
         if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
             raise TooLarge("a task has not returned its files, and its copy has too many: use `taskd fetch` and --send")
@@ -96,7 +96,7 @@ async def _search_copy(copy: SnapshotFilesView, archives: ArchiveAccess, on_byte
 
 
 async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes) -> None:
-    """Write the files that were found in a copy into `archive`, reading their content from the copy's packs."""
+    """Write the matching files of a snapshot to `archive`, reading their contents from the snapshot's packs."""
     await asyncio.to_thread(found.begin, archive)
     for name in found.packs:
         with await _open(name, archives, on_bytes) as pack:
@@ -106,16 +106,16 @@ async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: Archiv
 def _check_total_size(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None:
     """Raise TooLarge if the joined file would exceed `bytes_max`.
 
-    The store's own limit is not enough, because it keeps the equal files of many entries only once.
+    The store's own limit is not enough, because it deduplicates identical files across array tasks.
     """
     if joined.tell() + more_bytes > bytes_max:
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
 def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:
-    """Add the inline archives of the entries of sweeps, which need no download and may be many.
+    """Append the inline archives of array tasks, which need no download and can be numerous.
 
-    For each other task, returns its directory, and its archive or else the copy that may have its files.
+    For every other task, return its directory along with its archive, or else the snapshot that may have its files.
     """
     stored: list[tuple[str, ReturnedFiles | SnapshotFilesView]] = []
     try:
@@ -141,5 +141,5 @@ def _check_name(result: _EarlierResult, name: str) -> None:
     """Raise an error unless `name` is a valid archive name. The API leaves it empty for other users' tasks."""
     if not name:
         raise Forbidden(f"task {result.id} belongs to another user")
-    if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):  # A worker has reported this name.
+    if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):  # Untrusted: a worker reported this name.
         raise ProtocolError(f"task {result.id} has an invalid archive name")

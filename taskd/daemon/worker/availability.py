@@ -1,4 +1,4 @@
-"""Whether this worker takes new tasks now: the hours in its settings, `taskd pause`, and its health."""
+"""Decides whether this worker accepts new tasks, based on its configured hours, `taskd pause`, and its health."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from taskd.scheduler.disk.nodes import AWAY_MAX_S
 from taskd.schema.cluster import OwnWorker, PauseRequest
 from taskd.util.system.private_files import read_private, save_private
 
-# The clock is polled at this interval. A timer would be wrong after the clock is set or the computer sleeps.
+# Poll the clock, because a timer would be wrong after a clock change or a suspend.
 CHECK_S = 1.0
 
 
 class _Pause(Struct, frozen=True):
-    """The content of the file, which is `null` without a pause."""
+    """The contents of the pause file, which is `null` when not paused."""
 
     user: str
     until_utc: float = msgspec.field(name="until_s")
@@ -37,10 +37,10 @@ _decode = msgspec.json.Decoder(_Pause | None).decode
 
 
 class Availability:
-    """Closes the offer of a worker, and opens it again. The file `path` keeps a pause across a restart."""
+    """Marks a worker's offer as unavailable or available. The file at `path` persists a pause across restarts."""
 
     def __init__(self, path: Path) -> None:
-        self.out_of_order = ""  # the reason, while the worker cannot run tasks (health.py)
+        self.out_of_order = ""  # set while the worker cannot run tasks (health.py)
         self.lacks_only_disk_space = False
         self._path = path
         self._saving = asyncio.Lock()
@@ -55,9 +55,9 @@ class Availability:
             log("warning", "the file of the last pause cannot be read", path=path, reason=str(error))
 
     def apply_to(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
-        """Return the offer, without slots and with the reason if this worker is closed now.
+        """Return the offer, with zero slots and a reason if this worker is currently unavailable.
 
-        Remembers the hours and the reason, so that `watch` notices when a new offer is due.
+        Records the hours and the reason, so that `watch` can detect when a new offer is due.
         """
         self._hours = hours
         self._offered_cause, self._offered_reason = self._why_closed()
@@ -73,9 +73,9 @@ class Availability:
         )
 
     def _excused_until_utc(self) -> float:
-        """Until when this worker may be switched off without being reported as missing; 0 if it is expected now.
+        """Return until when this worker may be off without being reported as missing, or 0 if it is expected now.
 
-        Outside its hours, that is until they begin. During a pause, it may stay away until the cluster forgets it.
+        Outside its hours, that is until they start. During a pause, it may stay away until the cluster forgets it.
         """
         if self._pause is not None and time.time() < self._pause.until_utc:
             return self._pause.until_utc + AWAY_MAX_S
@@ -84,7 +84,7 @@ class Availability:
         return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
     def _why_closed(self) -> tuple[ClosedBy, str]:
-        """The cause for which this worker takes no tasks now, and a text for people. Both are empty if it is open."""
+        """Return a code and a message for why this worker is unavailable. Both are empty if it is available."""
         now = datetime.now()  # local time
         if self._pause is not None and time.time() < self._pause.until_utc:
             until = datetime.fromtimestamp(self._pause.until_utc)
@@ -98,7 +98,7 @@ class Availability:
         return "", ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
-        """Send the node a new offer when this worker opens or closes. Runs until cancelled."""
+        """Send the node a new offer whenever this worker's availability changes, until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
             offered = (self._offered_cause, self._offered_reason, self._offered_excuse_utc)
@@ -108,7 +108,7 @@ class Availability:
     async def set_pause(
         self, shell: Shell, offer: Callable[[], Offer], user: str, wanted: PauseRequest | None
     ) -> OwnWorker:
-        """Take no new tasks for a while, or take them again (None)."""
+        """Pause the worker for the requested duration, or resume it if the request is None."""
         self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
         node = shell.node
         assert node.worker is not None

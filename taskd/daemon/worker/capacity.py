@@ -1,7 +1,7 @@
-"""Finds out what this machine can give to tasks: processors, memory and labels, unless the settings name them.
+"""Detects the CPUs, memory and labels that this machine can offer, unless the settings specify them.
 
-Limits of control groups (cgroup v2) count, because a container or a service may only use a part of the machine. Their
-files are expected at their usual paths.
+cgroup v2 limits apply, because a container or service may be restricted to part of the machine. The cgroup files are
+expected at their standard paths.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is f
 
 
 def offer(settings: WorkerSection, handlers: tuple[HandlerInfo, ...], root: Path = Path("/")) -> Offer:
-    """What the worker offers, apart from GPUs. Tests pass another `root` of the file system."""
+    """Build the worker's offer, excluding GPUs. Tests pass a different file system `root`."""
     cpus = settings.cpus or usable_cpus(root)
     memory = settings.memory or usable_memory_bytes(root)
     capacity = {
@@ -40,7 +40,7 @@ def offer(settings: WorkerSection, handlers: tuple[HandlerInfo, ...], root: Path
 
 
 def usable_cpus(root: Path = Path("/")) -> float:
-    """The processors that this process may use, or the quota of the control group if that is less."""
+    """Return the number of CPUs that this process may use, capped by the cgroup quota."""
     cpus = [float(len(os.sched_getaffinity(0)))]
     for text in _limits(root, "cpu.max"):  # "quota period" in microseconds
         quota, period = map(_number, text.partition(" ")[::2])
@@ -50,7 +50,7 @@ def usable_cpus(root: Path = Path("/")) -> float:
 
 
 def usable_memory_bytes(root: Path = Path("/")) -> int:
-    """The memory of the machine less a reserve, or the limit of the control group if that is less."""
+    """Return the machine's memory minus a reserve, capped by the cgroup limit."""
     sizes = [limit for limit in map(_number, _limits(root, "memory.max")) if limit is not None]
     total = re.search(r"^MemTotal:\s+(\d+) kB$", read_or_empty(root / "proc/meminfo"), re.MULTILINE)
     if total is not None:
@@ -59,14 +59,13 @@ def usable_memory_bytes(root: Path = Path("/")) -> int:
 
 
 def usable_pids(root: Path = Path("/")) -> int:
-    """The maximum number of processes and threads: the limit of the machine, or of the control group if that is
-    less."""
+    """Return the machine's limit on processes and threads, capped by the cgroup limit."""
     limits = map(_number, (read_or_empty(root / "proc/sys/kernel/pid_max"), *_limits(root, "pids.max")))
     return min((limit for limit in limits if limit is not None), default=PIDS_DEFAULT)
 
 
 def default_labels(root: Path = Path("/")) -> dict[str, str]:
-    """Labels that every worker has."""
+    """Return the labels that every worker has."""
     release = re.search(r'^ID="?([\w.-]+)"?$', read_or_empty(root / "etc/os-release"), re.MULTILINE)
     libc, libc_version = platform.libc_ver()
     labels = {
@@ -81,9 +80,10 @@ def default_labels(root: Path = Path("/")) -> dict[str, str]:
 
 
 def _limits(root: Path, name: str) -> Iterator[str]:
-    """Yield the content of the file `name` in our control group and in each parent, because each may set a limit.
+    """Yield the contents of the file `name` in our cgroup and each ancestor, because any of them may set a limit.
 
-    A missing file reads as empty. In a container, only the files at the mount point may exist, and those are its own.
+    A missing file reads as empty. In a container, only the files at the mount point may exist, and they hold the
+    container's limits.
     """
     own = re.search(r"^0::/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE)
     if own is not None:
@@ -93,5 +93,5 @@ def _limits(root: Path, name: str) -> Iterator[str]:
 
 
 def _number(text: str) -> int | None:
-    """A number; None for "max" or an empty text."""
+    """Parse an integer limit. Return None for "max" or an empty string."""
     return int(text) if text.strip().isdecimal() else None

@@ -1,6 +1,6 @@
-"""Chooses what an attempt of a task with `resume` starts from: its directory on this worker, or a copy.
+"""Chooses what an attempt of a `resume` task starts from: its directory on this worker, or a snapshot.
 
-A *copy* is a snapshot of the directory in the file store: an index, and packs with the content of the files.
+A snapshot is stored in the file store as an index plus packs that hold the file contents.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from taskd.util.formats.limits import MOMENT_MAX
 from taskd.util.formats.values import format_instant
 from taskd.worker.runner.supervisor_client import SupervisorClient
 
-Planned = tuple[ResumePlan, list[int]]  # with the open index and packs that the plan names
+Planned = tuple[ResumePlan, list[int]]  # with open descriptors for the plan's index and packs
 
 
 class _ListedAttempt(msgspec.Struct):
@@ -43,7 +43,7 @@ class _ListedTask(msgspec.Struct):
 
 
 class ResumePlanner:
-    """For one attempt. Methods raise OSError and TaskdError."""
+    """Plans where one attempt resumes from. Methods raise OSError and TaskdError."""
 
     def __init__(self, archives: ArchiveAccess, supervisor: SupervisorClient, on_bytes: OnBytes) -> None:
         self._archives = archives
@@ -51,16 +51,22 @@ class ResumePlanner:
         self._on_bytes = on_bytes
 
     async def plan(self, task_id: bytes, spec: TaskSpec, ask: Answer) -> Planned:
-        """Choose where the attempt resumes from, and open the archives that this needs.
+        """Choose where the attempt resumes from, and open the archives that it needs.
 
-        The order is: a directory from a later attempt than the leader knows; the fallback copy; the directory on this
-        worker, unless a power cut may have damaged it; the copies, newest first; the beginning. Raises NotFound if the
-        task has copies, and all are gone.
+        In order of preference:
+
+        1. A directory from a later attempt than the leader knows about.
+        2. The fallback snapshot.
+        3. The directory on this worker, unless a power cut may have damaged it.
+        4. The snapshots, newest first.
+        5. The beginning.
+
+        Raises NotFound if the task has snapshots but all of them are gone.
         """
         state = msgspec.json.decode(await _get(f"{id_text(task_id)}/checkpoint", spec.owner, ask), type=Checkpoint)
         directory, use = await self._find_directory(state, spec)
         if use is not None and await _is_ahead_of_leader(use, state, spec.owner, ask):
-            # `repaired` asks for a snapshot at once, because the leader has none of this state.
+            # `repaired` triggers an immediate snapshot, because the leader has none of this state.
             copied_utc = state.snapshots[0].taken if state.snapshots else use.until_utc
             return await self._in_directory(state, UsedDirectoryView(use.fence, copied_utc, True, repaired=True), use)
         why_no_fallback = ""
@@ -99,7 +105,7 @@ class ResumePlanner:
         return await self._from_newest_available_copy(state)
 
     async def _from_newest_available_copy(self, state: Checkpoint) -> Planned:
-        """Resume from the newest copy that a scheduler still has. Raises NotFound if all copies are gone."""
+        """Resume from the newest snapshot that a scheduler still has. Raises NotFound if all are gone."""
         why = _missing_from_copy(state)
         errors = []
         for copy in state.snapshots:
@@ -113,9 +119,9 @@ class ResumePlanner:
     async def _find_directory(
         self, state: Checkpoint, spec: TaskSpec
     ) -> tuple[UsedDirectoryView | None, LastUse | None]:
-        """Ask the supervisor for the last use of the task's directory on this worker, if there is one.
+        """Query the supervisor for the last use of the task's directory on this worker, if there is one.
 
-        Also returns which of the leader's directories it is; None if it is older or newer than those.
+        Also returns the matching directory in the leader's list, or None if it is older or newer than those.
         """
         fences = [*(directory.fence for directory in state.directories), state.chain]
         query = UseQuery([DirectoryId(spec.owner, spec.origin, fence) for fence in fences])
@@ -131,7 +137,7 @@ class ResumePlanner:
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
         """Plan to continue in a directory that is still on this worker."""
         text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
-        # For how long a lost attempt kept working after its newest copy.
+        # How long a lost attempt kept working after its newest snapshot.
         uncopied_s = min(max(0.0, use.until_utc - directory.snapshotted), MOMENT_MAX) if directory.lost else 0.0
         plan = ResumePlan(
             state.chain,
@@ -141,14 +147,14 @@ class ResumePlanner:
             uncopied_s=uncopied_s,
             is_repaired=directory.repaired,
         )
-        if state.snapshots:  # With this index, the next copy need not send the same files again.
+        if state.snapshots:  # With this index, the next snapshot can skip unchanged files.
             with contextlib.suppress(NotFound, DiskFull):
                 index = state.snapshots[0].index
                 return replace(plan, index=index), await self._open([index])
         return plan, []
 
     async def _from_copy(self, state: Checkpoint, copy: SnapshotView, why: str) -> Planned:
-        """Plan to restore a copy, and open its archives. `why` is appended to the sentence that the user sees."""
+        """Plan to restore a snapshot, and open its archives. `reason` is appended to the user-facing message."""
         text = f"{ORIGIN_START} continues from the copy of {format_instant(copy.taken)}{why}"
         plan = ResumePlan(state.chain, "copy", text, index=copy.index, packs=copy.packs)
         return plan, await self._open([copy.index, *copy.packs])
@@ -164,20 +170,23 @@ class ResumePlanner:
 
 
 def may_be_damaged(directory: UsedDirectoryView, use: LastUse) -> bool:
-    """Whether to prefer the newest copy: a power cut may have damaged the directory, and the copy lacks little work."""
+    """Whether a power cut may have damaged the directory, and the newest snapshot would lose little work."""
     is_after_power_cut = use.is_before_boot and directory.lost and not use.is_clean
     return is_after_power_cut and not directory.repaired and use.until_utc - directory.snapshotted <= RECENT_S
 
 
 def _has_space_for(copy: SnapshotView, use: LastUse | None) -> bool:
-    """Whether a copy's packs and its restored files fit next to the directory that it would displace."""
+    """Whether a snapshot's packs and its restored files fit next to the directory that it would displace."""
     return use is None or 2 * copy.bytes < use.free_bytes
 
 
 def _why_no_fallback(
     task_id: bytes, state: Checkpoint, directory: UsedDirectoryView | None, use: LastUse | None
 ) -> str:
-    """A fallback abandons the newest snapshot. Unless the user has asked for it, that state must be on this worker."""
+    """Return why the fallback snapshot cannot be used, or "" if it can.
+
+    A fallback abandons the newest state, so unless the user requested it, that state must be on this worker.
+    """
     assert state.fallback is not None
     if not _has_space_for(state.fallback, use):
         return "it does not fit on this disk"
@@ -197,9 +206,9 @@ def _displaced_text(fence: str, *, is_here: bool = True) -> str:
 
 
 async def _is_ahead_of_leader(use: LastUse, state: Checkpoint, owner: str, ask: Answer) -> bool:
-    """Whether the leader has no record of the start of a directory's last attempt, and knows of no later one.
+    """Whether the leader has no record that a directory's last attempt started, and knows of no later one.
 
-    That happens if a scheduler that was offline for a while is the first to boot. Its copies may then be days old.
+    This happens if a scheduler that was offline for a while boots first. Its snapshots may then be days old.
     """
     if not use.fence or any(dispatch_order(it.fence) > dispatch_order(use.fence) for it in state.directories):
         return False
@@ -215,7 +224,7 @@ def _from_beginning(state: Checkpoint, why: str) -> Planned:
 
 
 def _missing_from_copy(state: Checkpoint) -> str:
-    """What the newest copy lacks, as the end of a sentence. Empty if it lacks nothing."""
+    """Describe what the newest snapshot is missing, as a message suffix. Return "" if it is up to date."""
     if any(directory.repaired for directory in state.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
     copy = state.snapshots[0]
@@ -224,7 +233,7 @@ def _missing_from_copy(state: Checkpoint) -> str:
 
 
 async def _get(path: str, owner: str, ask: Answer) -> bytes:
-    """Request a path below /v1/tasks/ from the leader."""
+    """GET a path under /v1/tasks/ from the leader."""
     caller = Caller(owner, is_admin=False, may_change=False)
     response = await ask(ApiRequest("GET", f"/v1/tasks/{path}", {}, caller))
     if response.status != 200:

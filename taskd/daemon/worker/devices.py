@@ -1,10 +1,10 @@
-"""Tracks the physical GPUs of a worker: which are on offer, which each attempt holds, and how it selects them.
+"""Tracks a worker's physical GPUs: which are offered, which each attempt holds, and how it selects them.
 
-The worker's run queue picks an attempt's devices from the offer, and names them in TASKD_RESOURCE_*. From these
-variables the next daemon of this worker knows what is taken.
+The worker's run queue picks an attempt's devices from the offer and lists them in TASKD_RESOURCE_*. After a restart,
+the daemon recovers the allocations from these variables.
 
-Amounts are thousandths of a device. A GPU is *withheld* while new attempts must not get it, for example because it is
-broken or used outside taskd.
+Amounts are in thousandths of a device. A GPU is excluded from new attempts while it is, for example, broken or in use
+outside taskd.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 GPUS_VARIABLE = variable_of("gpus")
 UUIDS_VARIABLE = "TASKD_RESOURCE_GPU_UUIDS"
 _GPU_GONE = error_info(MACHINE_ERROR, "its GPU is no longer available")
-NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
+NONE = "-1"  # A nonexistent GPU index, which hides all GPUs from a task.
 
 
 class Picked(Struct, frozen=True):
-    """The GPUs that an attempt has, and how much it takes of each."""
+    """The GPUs that an attempt holds, and its share of each."""
 
     names: tuple[str, ...]
     share: int
@@ -37,13 +37,13 @@ class Picked(Struct, frozen=True):
 
 
 class GpuSet(Struct, frozen=True):
-    """The GPUs of a worker at one moment."""
+    """A worker's GPUs at a point in time."""
 
     names: tuple[str, ...] = ()
-    amount: int = 0  # in thousandths, including the withheld GPUs
-    withheld: frozenset[str] = frozenset()  # No new attempt gets these.
+    amount: int = 0  # in thousandths, including excluded GPUs
+    withheld: frozenset[str] = frozenset()  # not given to new attempts
     withheld_because: str = ""  # see Offer
-    variables: tuple[str, ...] = ()  # The environment variables by which libraries select these GPUs.
+    variables: tuple[str, ...] = ()  # environment variables that libraries use to select these GPUs
     uuids: dict[str, str] = {}  # by name, where they are known
 
     @property
@@ -59,7 +59,7 @@ class GpuSet(Struct, frozen=True):
 
 
 class Devices:
-    """The devices of one worker."""
+    """Tracks which of a worker's devices are offered and which are allocated."""
 
     def __init__(self, settings: WorkerSection) -> None:
         self.held: dict[AttemptKey, Picked] = {}
@@ -67,39 +67,42 @@ class Devices:
         self.change(settings)
 
     def change(self, settings: WorkerSection) -> None:
-        """The settings were read again. Attempts keep what they have."""
+        """Apply reloaded settings. Existing allocations are kept."""
         self._other_devices = {name: given for name, given in settings.resources.items() if isinstance(given, tuple)}
 
     def change_gpus(self, gpus: GpuSet) -> None:
-        """Use a new set of GPUs.
+        """Switch to a new set of GPUs.
 
-        Attempts keep their cards, even if the numbers shift because another card has come or gone.
+        Attempts keep their cards, even if indexes shift because another card was added or removed.
         """
         self._gpus = gpus
         self.held = {key: self._renumbered(picked) for key, picked in self.held.items()}
 
     def _renumbered(self, picked: Picked) -> Picked:
-        """The same GPUs under their current names, which are found by their UUIDs."""
+        """Return the allocation with its GPUs' current names, looked up by UUID."""
         if not picked.uuids or not self._gpus.uuids:
             return picked
-        # If the settings name one card twice, its first name counts. A card that is gone has only its UUID.
+        # If the settings list a card twice, its first name wins. A removed card is known only by its UUID.
         names_by_uuid = {uuid: name for name, uuid in reversed(self._gpus.uuids.items())}
         return replace(picked, names=tuple(names_by_uuid.get(uuid, uuid) for uuid in picked.uuids))
 
     @property
     def unoffered_amount(self) -> int:
-        """The thousandths of GPUs that are not offered. The share of a withheld GPU that attempts use stays in the
-        offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
+        """The amount of GPU capacity that is not offered, in thousandths.
+
+        The share of an excluded GPU that attempts are using stays in the offer until they finish. Otherwise it would
+        count twice, and another GPU would stay idle.
+        """
         if not self._gpus.withheld:
             return 0
         taken = self._used_by_gpu()
         return min(self._gpus.amount, sum(max(0, WHOLE_DEVICE - taken[name]) for name in self._gpus.withheld))
 
     def applied(self, offer: Offer) -> Offer:
-        """The offer with this worker's GPUs and other named devices.
+        """Return the offer with this worker's GPUs and other named devices added.
 
-        The share of withheld GPUs that attempts still use is *draining*, and stays in the capacity until they end.
-        The idle share is not offered. `Offer.withheld_gpus` counts only that idle share.
+        The share of excluded GPUs that attempts still use is draining, and stays in the capacity until they finish. The
+        idle share is not offered, and `Offer.withheld_gpus` counts only that share.
         """
         if not self._gpus.amount:
             return replace(offer, devices=self._other_devices)
@@ -115,11 +118,12 @@ class Devices:
         )
 
     def assign_to(self, begin: Begin) -> Begin | ErrorInfo:
-        """Record the GPUs of an attempt, and add the variables that select them. Returns an error if the GPUs have
-        changed since the run queue picked them.
+        """Record an attempt's GPUs and add the environment variables that select them.
 
-        A command that has not asked for GPUs sees none, so that a forgotten --gpus fails at once. GPUs are not hidden
-        from handlers, because their process may already have used one; each call has to select its own.
+        Returns an error if the GPUs changed since the run queue picked them.
+
+        A command that did not request GPUs sees none, so that a forgotten --gpus fails immediately. GPUs are not hidden
+        from handlers, because their process may already have used one; each call must select its own.
         """
         spec = begin.spec
         if spec.http is not None or not (spec.resources or self._gpus.variables):
@@ -142,7 +146,7 @@ class Devices:
         return self.gpu_obstacle(begin) or begin
 
     def gpu_obstacle(self, begin: Begin) -> ErrorInfo | None:
-        """The error that returns an attempt to the leader, if it can no longer use the GPUs that it holds."""
+        """Return the error that requeues an attempt if it can no longer use the GPUs that it holds."""
         picked = self.held.get(begin.key)
         if picked is None:
             return None
@@ -150,20 +154,20 @@ class Devices:
         return None if have_same_names and self._gpus.withheld.isdisjoint(picked.names) else _GPU_GONE
 
     def hold(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """Mark as taken the GPUs of an attempt that has outlived the previous daemon, as its variables name them.
+        """Recover the GPU allocation of an attempt that outlived the previous daemon, from its environment.
 
-        They count even if they have not been found yet.
+        The GPUs count as taken even if they have not been detected yet.
         """
         if names := devices_of(spec).get("gpus"):
             uuids = tuple(spec.env[UUIDS_VARIABLE].split(",")) if UUIDS_VARIABLE in spec.env else ()
             self.held[key] = self._renumbered(Picked(names, share_of(spec.resources["gpus"]), spec.owner, uuids))
 
     def release(self, key: AttemptKey) -> None:
-        """Free the GPUs of an attempt whose processes have ended."""
+        """Free the GPUs of an attempt whose processes have exited."""
         self.held.pop(key, None)
 
     def owners_of_gpu(self, name: str) -> tuple[str, ...]:
-        """The users whose attempts have this GPU, or a part of it."""
+        """Return the users whose attempts hold all or part of this GPU."""
         return tuple(sorted({picked.owner for picked in self.held.values() if name in picked.names}))
 
     def _fits(self, picked: Picked) -> bool:
@@ -172,7 +176,7 @@ class Devices:
         return bool(picked.names) and fitting.issuperset(picked.names)
 
     def _used_by_gpu(self) -> Counter[str]:
-        """The thousandths that attempts have of each GPU."""
+        """Return the allocated share of each GPU, in thousandths."""
         taken = Counter[str]()
         for picked in self.held.values():
             taken.update(dict.fromkeys(picked.names, picked.share))

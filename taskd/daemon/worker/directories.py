@@ -1,4 +1,4 @@
-"""Answers the leader's queries about the directories of this worker's commands."""
+"""Handles the leader's queries about task directories on this worker."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ FILES_S_MAX = 100.0  # A million files take about 20 s.
 
 
 class DirectoryAnswers:
-    """Answers queries without taking a slot, also while the worker is paused or drained.
+    """Handles directory queries without taking a slot, even while the worker is paused or drained.
 
-    `files` is the socket and the secret of the file process.
+    `files` is the file server's socket and secret.
     """
 
     def __init__(self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str]) -> None:
@@ -31,7 +31,7 @@ class DirectoryAnswers:
         self._readers = FairShare(READERS_MAX, OWNER_READERS_MAX)
 
     async def answer(self, query: DirectoryQuery) -> bytes:
-        """The answer as msgpack. Raises NotFound, Unavailable."""
+        """Handle a query and return the msgpack response. Raises NotFound, Unavailable."""
         if problem := self._supervisor.problem():
             raise Unavailable(problem.text)
         timeout_s = FILES_S_MAX if isinstance(query, FileQuery) else STATES_S_MAX
@@ -44,8 +44,9 @@ class DirectoryAnswers:
             raise Unavailable(f"its supervisor or its disk has not answered within {timeout_s:g} s") from None
 
     async def _read(self, query: FileQuery) -> bytes:
-        """List or pack the files of a directory, as soon as its owner's share of the readers allows it."""
-        # Each origin has its own share, because root on another worker could use up any owner's by asking in that name.
+        """List or pack a directory's files, once its owner's fair share of readers allows it."""
+        # Each origin has a separate share. Otherwise root on another worker could exhaust any owner's by impersonating
+        # them.
         owner = f"{query.directory.origin}:{query.directory.owner}"
         await self._readers.take(owner, 1)
         reader = DirectoryReader(

@@ -1,10 +1,9 @@
-"""Keeps room on the disks of a worker: lists all that it stores, and deletes what files/eviction.py chooses.
+"""Keeps a worker's disks from filling up: lists everything stored and deletes what files/eviction.py selects.
 
-The daemon has the archives and the output. The supervisor has the directories and the cache of data and environments;
-it lists and removes them on request. See docs/decisions/0113-retention-and-eviction.md.
+The daemon owns the archives and the output. The supervisor owns the directories and the cache of data and environments,
+which it lists and removes on request. See docs/decisions/0113-retention-and-eviction.md.
 
-*Room* is free disk space and inodes. *Passing* files are results and copies that are being uploaded, so their room will
-soon be free again.
+Free space includes inodes. Files in transit are results and snapshots being uploaded, whose space will soon be freed.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ from taskd.worker.supervisor.disk_room import measure_disk
 from taskd.worker.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
 from taskd.worker.supervisor.shim.task_setup import needed_keys
 
-CHECK_S = 5.0  # for the disks of the daemon. The supervisor watches its own.
-DOWNLOAD_CHECK_S = 1.0  # while a download waits for files to leave
-STAYS_FULL_S = 10.0  # By then a task that has filled the disk has usually failed, and its TMPDIR is gone.
-SCHEDULER_MARGIN = 1.25  # times the free space below which a scheduler on this node refuses tasks
+CHECK_S = 5.0  # For the daemon's disks. The supervisor watches its own.
+DOWNLOAD_CHECK_S = 1.0  # While a download waits for uploads to free space.
+STAYS_FULL_S = 10.0  # By then, a task that filled the disk has usually failed and its TMPDIR is gone.
+SCHEDULER_MARGIN = 1.25  # Multiplies the free space below which a scheduler on this node rejects tasks.
 
 Assigned = Callable[[], Mapping[AttemptKey, TaskSpec]]
 
 
 class Evictor:
-    """Deletes what one worker stores, when its room is needed or there is too much of it."""
+    """Deletes a worker's stored files when their space is needed or they exceed a limit."""
 
     def __init__(
         self,
@@ -53,21 +52,21 @@ class Evictor:
     ) -> None:
         self._files = files
         self._store = files.access.store
-        self._old: dict[str, OldArchive] = {}  # by name, as of `_old_version`
+        self._old: dict[str, OldArchive] = {}  # by name, as of `_evictable_version`
         self._old_version: tuple[int, ...] = ()
         self._archives = archives
         self._output = output
         self._supervisor = supervisor
         self._output_bytes_max = output_bytes_max
         self._requests: list[RoomWanted] = []
-        self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by the free room that is needed
-        self._passing = NO_USAGE  # on the disk of the archives, as of the last listing: see DiskContent
+        self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by required free space
+        self._passing = NO_USAGE  # on the archive disk, as of the last listing: see DiskContent
         self._evictable = NO_USAGE  # on the same disk and as of the same listing, without the archives
         self._full_since: dict[int, float] = {}  # by device; monotonic
         self._has_work = asyncio.Event()
 
     def on_room_wanted(self, request: RoomWanted) -> None:
-        """Queue a request of the supervisor for free space, and wake `run`."""
+        """Queue the supervisor's request for free space, and wake `run`."""
         self._requests.append(request)
         self._has_work.set()
 
@@ -77,17 +76,17 @@ class Evictor:
             self._has_work.set()
 
     async def make_room_for_store(self, free_bytes: int) -> int:
-        """Evict until the disk of this node's file store has `free_bytes`, if that is possible.
+        """Evict until the file store's disk has `free_bytes` free, if possible.
 
-        Returns how many more bytes could be evicted there, apart from the store's own archives.
+        Returns how many more bytes could be evicted there, excluding the store's own archives.
         """
         await self._request_room_for_archive(free_bytes)
         return self._evictable.size_bytes
 
     async def make_room_for_download(self, free_bytes: int) -> None:
-        """Evict until the disk of the archives has `free_bytes`, as far as possible. Raises OSError.
+        """Evict until the archive disk has `free_bytes` free, if possible. Raises OSError.
 
-        If the passing files would free what is still missing, this also waits for them.
+        Also waits for files in transit if they would free the remainder.
         """
         while True:
             await self._request_room_for_archive(free_bytes)
@@ -97,14 +96,14 @@ class Evictor:
             await asyncio.sleep(DOWNLOAD_CHECK_S)
 
     async def _request_room_for_archive(self, free_bytes: int) -> None:
-        """Ask `run` for `free_bytes` on the disk of the archives, and wait until it has tried to free them."""
+        """Request `free_bytes` on the archive disk, and wait until `run` has tried to free them."""
         self._has_work.set()
         await self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
 
     async def run(self, assigned: Assigned) -> None:
-        """Check the disks every CHECK_S and on request, and evict what is necessary.
+        """Check the disks every CHECK_S and on request, evicting as needed, until canceled.
 
-        Runs until cancelled. `assigned` returns the attempts that run or wait on this worker.
+        `assigned` returns the attempts that are running or queued on this worker.
         """
         while True:
             self._has_work.clear()
@@ -124,10 +123,10 @@ class Evictor:
     async def _evict_if_needed(
         self, assigned: Assigned, requests: list[RoomWanted], of_archives: list[DiskUsage]
     ) -> None:
-        """Evict if a disk is short of room, if room is requested, or if there is too much output. Raises OSError.
+        """Evict if a disk is low on space, space was requested, or there is too much output. Raises OSError.
 
-        `requests` come from the supervisor, and are answered here. `of_archives` has the amounts of free room that are
-        wanted on the disk of the archives.
+        `requests` come from the supervisor, which gets its replies here. `archive_needs` lists the amounts of free
+        space required on the archive disk.
         """
         await asyncio.to_thread(self._output.save)
         archives_disk, output_disk = await asyncio.to_thread(self._measure_disks)
@@ -141,7 +140,7 @@ class Evictor:
             return
 
         def needs_on(content: DiskContent) -> list[DiskUsage]:
-            """The requests for room that concern this disk."""
+            """Return the space requests that apply to this disk."""
             needs = [request.need for request in requests if request.device == content.disk.device]
             if content.disk.device == archives_disk.device:
                 needs += self._archive_needs(of_archives, content)
@@ -156,18 +155,18 @@ class Evictor:
             self._supervisor.report_room(RoomMade(request.call, removable))
 
     def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
-        """The needs that follow from the amounts of free room that are wanted for archives."""
+        """Convert the free space requested for archives into eviction targets."""
         if self._files.access.is_cache:
             return list(wanted)
-        # Passing files free no room for the store, because they are on their way into it.
+        # Files in transit free no space for the store, because they are being uploaded to it.
         passing = DiskUsage(content.passing.size_bytes)
         return [free.plus(passing) for free in wanted if free.exceeds(content.disk.free)]
 
     async def _make_room(
         self, assigned: Assigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
     ) -> dict[int, DiskContent]:
-        """Delete until nothing more is chosen. Returns what is left, by device. Raises OSError."""
-        tried: set[str] = set()  # A directory that cannot be removed must not keep the next ones from going.
+        """Evict until nothing more is selected, and return what remains on each device. Raises OSError."""
+        tried: set[str] = set()  # A directory that cannot be removed must not block the others.
         while True:
             disks, is_complete = await self._list(assigned, tried)
             count_before = len(tried)
@@ -182,20 +181,20 @@ class Evictor:
     def _choose(
         self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
     ) -> tuple[list[StoredItem], str]:
-        """What to delete next from one disk, and the reason for the log."""
+        """Select the items to delete next from one disk, with a reason for the log."""
         items = content.items
         if chosen := surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
             return chosen, "the worker has too much output"
         if chosen := surplus([item for item in items if item.kind == "directory"]):
             return chosen, "the worker has too many directories"
-        if not is_complete:  # The supervisor may have caches, which have to go before any output.
+        if not is_complete:  # The supervisor may have caches, which must be evicted before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
             needs = [*needs, content.disk.minimum]
         return evict(items, content.disk, needs, content.passing), "their room is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
-        """Track since when a disk has been full, and return whether that has lasted for STAYS_FULL_S."""
+        """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S."""
         if not disk.is_full:
             self._full_since.pop(disk.device, None)
             return False
@@ -212,7 +211,7 @@ class Evictor:
             log("info", "stored files are deleted", kind=kind, count=count, size=size, reason=reason)
 
     def _remove_archives(self, names: list[str]) -> None:
-        """Blocks. Raises OSError."""
+        """Blocking. Raises OSError."""
         if self._files.access.is_cache:
             self._files.deletion.remove_cached(names)
         else:
@@ -222,7 +221,7 @@ class Evictor:
     # -- Listing -------------------------------------------------------------------------------------------------------
 
     async def _list(self, assigned: Assigned, left_out: Container[str]) -> tuple[dict[int, DiskContent], bool]:
-        """All stored items by device, and whether the supervisor has listed its items. Raises OSError."""
+        """Return all stored items by device, and whether the supervisor's are included. Raises OSError."""
         of_supervisor: list[DiskContent] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTING_S_MAX):
@@ -231,13 +230,13 @@ class Evictor:
         in_use = {name for spec in assigned().values() if spec.files is not None for name in spec.files.needed}
         own = await asyncio.to_thread(self._list_own, in_use | self._archives.in_use())
         disks: dict[int, DiskContent] = {}
-        for content in (*of_supervisor, *own):  # Only the supervisor knows what is passing.
+        for content in (*of_supervisor, *own):  # Only the supervisor knows what is in transit.
             whole = disks.setdefault(content.disk.device, DiskContent(content.disk, [], content.passing))
             whole.items.extend(item for item in content.items if item.name not in left_out)
         return disks, bool(of_supervisor)
 
     def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
-        """List what the daemon itself stores: the archives and the output. Blocks. Raises OSError."""
+        """List what the daemon itself stores: archives and output. Blocking. Raises OSError."""
         archives = self._cached_archives(archives_in_use) if self._files.access.is_cache else self._old_archives()
         archives_disk, output_disk = self._measure_disks()
         return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
@@ -249,25 +248,25 @@ class Evictor:
         ]
 
     def _old_archives(self) -> list[StoredItem]:
-        """The archives that may be evicted if this node is a scheduler too: the old results and states of its store."""
+        """List the evictable results and snapshots in the file store, for a node that is also a scheduler."""
         if (version := self._store.old_version()) != self._old_version:
             self._old = {archive.name: archive for archive in self._store.all_old()}
             self._old_version = version
         items = []
         for name, kind, owner, ended_utc, size_bytes in self._old.values():
-            # States are backdated, so that they are evicted before results.
+            # Snapshots are backdated so that they are evicted before results.
             used_utc = ended_utc if kind == "results" else ended_utc - HISTORY_S
             items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_utc, owner=owner))
         return items
 
     def _measure_disks(self) -> list[DiskState]:
-        """The disks of the archives and of the output. Blocks. Raises OSError."""
+        """Measure the archive disk and the output disk. Blocking. Raises OSError."""
         directories = (self._files.process.directory, self._output.directory)
         return [measure_disk(path if os.path.exists(path) else path.parent) for path in directories]
 
 
 def _needs_of(key: AttemptKey, spec: TaskSpec) -> TaskNeeds:
-    """The kept directory and the cached data that an assigned attempt will use, so that they are not evicted."""
+    """Return the kept directory and cached data that an assigned attempt will use, to protect them from eviction."""
     files = spec.files
     directory = ""
     if spec.exec_of is not None:

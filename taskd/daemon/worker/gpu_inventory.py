@@ -1,7 +1,7 @@
-"""Decides from the settings and the supervisor's reports which GPUs a worker has, and which of them tasks can use.
+"""Determines which GPUs a worker has and which are usable, from the settings and the supervisor's reports.
 
-A GPU's *number* is its index, which shifts when an earlier card vanishes. Its *name* is what CUDA_VISIBLE_DEVICES gets:
-a number, or the beginning of a UUID. The *listing* is the last answer of nvidia-smi.
+A GPU's number is its index, which shifts when an earlier card disappears. Its name is what goes in
+CUDA_VISIBLE_DEVICES: a number or a UUID prefix. The listing is the latest output of nvidia-smi.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ GpuSetting = float | tuple[str, ...]  # [worker] gpus
 
 
 def named_gpus(setting: GpuSetting) -> tuple[str, ...] | None:
-    """The GPUs that the setting names, by a list or by their count. None: all that are found."""
+    """Return the GPUs that the setting specifies by list or count, or None for all detected GPUs."""
     if isinstance(setting, tuple):
         return setting
     return tuple(str(number) for number in range(ceil(setting))) or None
 
 
 class GpuInventory:
-    """What is known about the GPUs of one worker. A check without an answer changes none of it."""
+    """The known state of a worker's GPUs. A check that returns no result leaves it unchanged."""
 
     def __init__(self, setting: GpuSetting) -> None:
         self.setting = setting
-        self.has_verdict = False  # whether the first check has ended, or is overdue
+        self.has_verdict = False  # whether the first check has finished or is overdue
         self._platform: GpuPlatform = ""
-        # Neither of the next two contains the other. A card has a number before any check has found its UUID, and a
-        # small AMD GPU for the display has an id, but its number is not offered.
+        # Neither of the next two subsumes the other. A card has a number before any check finds its UUID, and a small
+        # AMD display GPU has an ID but its number is not offered.
         self._numbers: tuple[str, ...] = ()
         self._uuids: dict[str, str] = {}  # by number
-        # The same two, as of the last report from which no card was missing. A card that vanishes is a problem.
+        # The same two, as of the last report with no missing cards. A card that disappears is a problem.
         self._expected_numbers: tuple[str, ...] = ()
         self._expected_uuids: dict[str, str] = {}
         self._listing = GpuListing()
@@ -60,9 +60,9 @@ class GpuInventory:
         self._error = ""
 
     def update(self, report: GpusChecked) -> None:
-        """Update the inventory from a report of the supervisor. Where the report has no answer, old values stay.
+        """Update the inventory from a supervisor report, keeping the old values for anything that it omits.
 
-        The expected cards never become fewer, so that a card that vanishes is noticed.
+        The set of expected cards never shrinks, so that a disappearing card is detected.
         """
         if not report.is_checked and not report.error and self.has_verdict:
             return  # The check is still running.
@@ -85,7 +85,7 @@ class GpuInventory:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The GPUs of this worker, as CUDA_VISIBLE_DEVICES names them."""
+        """This worker's GPU names, as used in CUDA_VISIBLE_DEVICES."""
         named = named_gpus(self.setting)
         if named is not None:
             return named
@@ -94,13 +94,13 @@ class GpuInventory:
 
     @property
     def usable(self) -> list[str]:
-        """The GPUs that work, even if busy. Empty after a general fault, because one lost GPU can stop CUDA on all."""
+        """The GPUs that work, even if busy. Empty after a global fault, because one lost GPU can stop CUDA on all."""
         if not self.has_verdict or self._faults():
             return []
         return [name for name in self.names if self._own_problem(name) is None]
 
     def gpu_set(self) -> GpuSet:
-        """All GPUs of this worker, and which of them are withheld from tasks: unchecked, broken, or used by others."""
+        """Return all of this worker's GPUs, marking as excluded those that are unchecked, broken, or used by others."""
         names = self.names
         usable = self.usable
         listed = self.listed()
@@ -125,19 +125,19 @@ class GpuInventory:
         )
 
     def listed(self) -> dict[str, FoundGpu]:
-        """This worker's GPUs in the last answer of nvidia-smi, by name."""
+        """Return this worker's GPUs from the latest nvidia-smi listing, by name."""
         return self._by_name(self._listing.gpus)
 
     def labels(self) -> dict[str, str]:
-        """The model and the memory of the GPUs. A task can get any of them, so a label must be true of all."""
+        """Return the GPU model and memory labels. A task can get any of the GPUs, so a label must hold for all."""
         described = self._by_name(self._last_healthy_gpus)
         gpus = [described.get(name) for name in self.names if self._faults() or self._own_problem(name) is None]
         labels = {GPU_MODEL_LABEL: _model_label(gpus), GPU_MEMORY_LABEL: _memory_label(gpus)}
         return {label: value for label, value in labels.items() if value}
 
     def problems(self) -> list[Problem]:
-        """Why GPUs cannot be used, or cannot be checked."""
-        # Many machines without a GPU have nvidia-smi, because they were installed like those with one.
+        """Return the problems that prevent GPUs from being used or checked."""
+        # Many machines without a GPU have nvidia-smi because they were provisioned like those with one.
         has_no_gpu = not self.names and (self._listing.fault is None or self._listing.lacks_driver)
         if has_no_gpu or self.setting == ():
             return []
@@ -150,7 +150,7 @@ class GpuInventory:
         return found
 
     def _visible_names(self) -> list[str] | None:
-        """The GPUs to which the daemon's own environment confines it, as it would any program. None: all."""
+        """Return the GPUs that the daemon's own environment restricts it to, or None if unrestricted."""
         variable = "ROCR_VISIBLE_DEVICES" if self._platform == "amd" else "CUDA_VISIBLE_DEVICES"
         if variable not in os.environ:
             return None
@@ -168,7 +168,7 @@ class GpuInventory:
         return [fault for fault in (self._listing.fault, self._file_fault) if fault is not None]
 
     def _own_problem(self, name: str) -> Problem | None:
-        """Why this GPU cannot be used although the driver works."""
+        """Return the problem that makes this GPU unusable even though the driver works, if any."""
         if self._is_missing(name):
             return Problem("gpu", self._missing_text(name), _MISSING_ADVICE, name)
         are_cards_chosen = isinstance(self.setting, tuple) or self._visible_names() is not None
@@ -190,9 +190,9 @@ class GpuInventory:
         return None
 
     def _missing_text(self, name: str) -> str:
-        """The message about a missing GPU, with the UUIDs of the lost cards if they are known.
+        """Describe a missing GPU, including the UUIDs of the lost cards if known.
 
-        The remaining cards move up, so the number that is missing need not be that of the missing card.
+        The remaining cards are renumbered, so the missing number may not be that of the lost card.
         """
         listed = self._uuids.values()
         lost = [f"GPU {number} ({uuid})" for number, uuid in self._expected_uuids.items() if uuid not in listed]
@@ -201,7 +201,7 @@ class GpuInventory:
         return f"the driver does not list GPU {name}, so no task gets it"
 
     def _is_missing(self, name: str) -> bool:
-        """Whether this GPU is known to be absent: by the listing or, without one, because it was found earlier."""
+        """Whether this GPU is known to be absent, according to the listing or, without one, to earlier detection."""
         if name.startswith("MIG-"):
             instances = self._listing.mig_instances
             if instances is None or name.startswith("MIG-GPU-"):  # CUDA accepts this old form, which is not listed.
@@ -214,11 +214,11 @@ class GpuInventory:
         return name in self._expected_numbers and name not in self._numbers
 
     def _uuid_of(self, name: str) -> str:
-        """The UUID of the GPU with this name. Empty if it is unknown."""
+        """Return the UUID of the GPU with this name, or "" if unknown."""
         return next((uuid for number, uuid in self._uuids.items() if _is_name_of(name, number, uuid)), "")
 
     def _by_name(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
-        """Map this worker's GPU names to their descriptions in `gpus`. Names without one are left out."""
+        """Map this worker's GPU names to their descriptions in `gpus`. Names without one are omitted."""
         found = {name: _find(name, gpus) for name in self.names}
         return {name: gpu for name, gpu in found.items() if gpu is not None}
 
@@ -228,7 +228,7 @@ class GpuInventory:
         They are also set while GPUs may still appear, so that a task cannot use those of a driver that loads late.
         """
         may_get_gpus = not self.has_verdict or self._listing.fault is not None or bool(self._error)
-        has_gpus = bool(self.names or self._numbers)  # Those that the daemon must not use are hidden from tasks too.
+        has_gpus = bool(self.names or self._numbers)  # GPUs that the daemon must not use are hidden from tasks too.
         if self.setting == () or not (has_gpus or may_get_gpus):
             return ()
         if self._platform == "amd":  # Its libraries also obey CUDA_VISIBLE_DEVICES, and would select twice.
@@ -237,7 +237,7 @@ class GpuInventory:
 
 
 def model_word(gpu: FoundGpu) -> str:
-    """A word that needs no quotes in a shell, such as "GeForce-RTX-4090". Empty if the model is unknown."""
+    """Return the GPU model as a shell-safe slug such as "GeForce-RTX-4090", or "" if unknown."""
     words = re.findall(r"[A-Za-z0-9.]+", gpu.model.removeprefix("NVIDIA "))
     return "-".join(words)[:MODEL_CHARS_MAX]
 
@@ -247,7 +247,7 @@ def _find(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:
 
 
 def _is_name_of(name: str, number: str, uuid: str) -> bool:
-    """The settings name a GPU as CUDA_VISIBLE_DEVICES does: by its number, or by the beginning of its UUID."""
+    """Whether `name` refers to this GPU, by number or UUID prefix as in CUDA_VISIBLE_DEVICES."""
     if name.isdecimal():
         return name == number
     return uuid.startswith(name)
@@ -259,7 +259,7 @@ def _model_label(gpus: list[FoundGpu | None]) -> str:
 
 
 def _memory_label(gpus: list[FoundGpu | None]) -> str:
-    """The memory of each GPU, or its range if they differ. MIXED if it is known for only some, and empty for none."""
+    """Return the per-GPU memory, or its range if GPUs differ. MIXED if known for only some, and "" for none."""
     sizes_gib = []
     for gpu in gpus:
         if gpu is not None and gpu.memory_mib is not None:

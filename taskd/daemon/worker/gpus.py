@@ -1,4 +1,4 @@
-"""Has the supervisor check the GPUs again and again, and keeps the worker's devices up to date."""
+"""Polls the GPUs through the supervisor and keeps the worker's devices up to date."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.messages import FoundGpu, GpusChecked, QueryGpus
 
 PERIOD_S = 5.0
-# Time limit for one call of nvidia-smi. Without persistence mode, a call takes seconds on many GPUs.
+# Timeout for one nvidia-smi call. Without persistence mode, a call takes seconds on many GPUs.
 QUERY_S_MAX = 10.0
-# Wait for the first report at start-up. Short, or the leader would give up the tasks of a restarting worker.
+# How long to wait for the first report at startup. Short, or the leader would give up on a restarting worker's tasks.
 START_WAIT_S = 2.0
 
 
@@ -26,9 +26,9 @@ class GpuMonitor:
     """Offers a GPU only while a task can use it.
 
     Args:
-        on_change: Is called at once when GPUs or labels may have changed.
-        restart_handlers: Is awaited before GPUs are offered after a time without any. A handler process that was
-            started in that time may lack a group, or remember that CUDA has failed.
+        on_change: Called immediately when GPUs or labels may have changed.
+        restart_handlers: Awaited before GPUs are offered after a period without any. A handler process started in that
+            period may be missing a group, or may have cached a CUDA failure.
     """
 
     def __init__(
@@ -53,18 +53,18 @@ class GpuMonitor:
 
     def change(self, setting: GpuSetting) -> None:
         """Apply a new value of [worker] gpus. An empty list turns GPUs and their checks off."""
-        if self.inventory.setting == ():  # Nothing was checked meanwhile.
+        if self.inventory.setting == ():  # Nothing was checked while GPUs were off.
             self.inventory = GpuInventory(setting)
         self.inventory.setting = setting
         self._supervisor.name_gpus(named_gpus(setting))
         self._update_devices()
 
     async def open(self) -> None:
-        """Wait a moment for the first report, so that the first offer usually has the GPUs and their labels."""
+        """Wait briefly for the first report, so that the first offer usually includes the GPUs and their labels."""
         await self._request_report(START_WAIT_S)
 
     async def run(self) -> None:
-        """Ask again and again, until cancelled."""
+        """Poll the GPUs until canceled."""
         while True:
             await self.refresh()
             await asyncio.sleep(PERIOD_S)
@@ -75,15 +75,15 @@ class GpuMonitor:
         if self._are_handlers_stale and self.inventory.usable:
             await self._restart_handlers()
             self._are_handlers_stale = False
-            await self._request_report(self._query_s_max)  # The restart may have taken long.
+            await self._request_report(self._query_s_max)  # The restart may have been slow.
 
     def usage(self) -> tuple[GpuUsage, ...]:
-        """The GPUs of this worker that nvidia-smi lists."""
+        """Return the usage of this worker's GPUs that nvidia-smi lists."""
         gpus = [_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in self.inventory.listed().items()]
         return tuple(gpus[:GPUS_MAX])
 
     async def _request_report(self, wait_s: float) -> None:
-        """Have the supervisor check the GPUs, and wait up to `wait_s` for its report. A later report is used too."""
+        """Request a GPU check from the supervisor and wait up to `wait_s`. A late report is still applied."""
         if self.inventory.setting == ():
             return
         self._answered.clear()
@@ -106,7 +106,7 @@ class GpuMonitor:
         self._on_change()
 
     def _update_devices(self) -> None:
-        """Pass the current GPUs to `Devices`. All are withheld while the handler processes still need their restart."""
+        """Pass the current GPUs to `Devices`. All are excluded until the handler processes have been restarted."""
         gpus = self.inventory.gpu_set()
         if self._are_handlers_stale and self.inventory.usable:
             gpus = replace(gpus, withheld=frozenset(gpus.names), withheld_because="about to be offered again")

@@ -1,9 +1,9 @@
-"""Whether this worker can run tasks at all. If it cannot, it closes, and opens again when the cause is gone.
+"""Monitors whether this worker can run tasks at all, and marks it unavailable until the cause is gone.
 
-The reasons for this design are in docs/decisions/0067-worker-health-and-start-failures.md.
+See docs/decisions/0067-worker-health-and-start-failures.md for the rationale.
 
-The *margin* of a check is a factor on the resources that must be free. It is higher while the worker has a problem, so
-that the worker does not flap. A *returned* attempt goes back to the leader without having run.
+A check's margin multiplies the resources that must be free. It is higher while the worker has a problem, which provides
+hysteresis against flapping.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from taskd.worker.supervisor.machine_check import (
 )
 
 CHECK_S = 3.0
-SUPERVISOR_CHECK_S = 8.0  # Interval between the supervisor's checks while all is well. Each check costs a fork.
-ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.
+SUPERVISOR_CHECK_S = 8.0  # Interval between supervisor checks while healthy. Each check costs a fork.
+ANSWER_WAIT_S = 1.0  # A slower check keeps running, and its previous result is used meanwhile.
 DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to create a file.
-# To avoid flapping, a problem ends only when twice the needed amount has been free for RECOVERY_S.
+# To avoid flapping, a problem clears only when twice the required amount has been free for RECOVERY_S.
 RECOVERY_MARGIN = 2
 RECOVERY_S = 5.0
-# If an attempt cannot start although the checks find nothing, it keeps its slot for this time before it is returned.
-# Otherwise this worker would always be free, and would get and return tasks as fast as it can.
+# If an attempt cannot start although the checks find nothing, it keeps its slot this long before it is requeued.
+# Otherwise this worker would always look free, and would receive and reject tasks in a tight loop.
 RETRY_S = 2.0
 
 _SUMMARIES = {
@@ -59,11 +59,11 @@ _WORKER = "the worker"
 
 
 class WorkerHealth:
-    """The problems that keep a worker from running tasks, and the attempts that could not start because of them.
+    """Tracks the problems that prevent a worker from running tasks, and the attempts that failed to start as a result.
 
     Args:
         directories: Where the worker writes. The first is its state directory.
-        on_ended: Gets the attempts that `hold_back` has kept.
+        on_ended: Receives the attempts that `hold_back` held.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class WorkerHealth:
         self._supervisor = supervisor
         self._on_ended = on_ended
         self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
-        self._minor_problems: list[Problem] = []  # what the checks have found, but does not keep tasks from running
+        self._minor_problems: list[Problem] = []  # findings that do not prevent tasks from running
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
         self._held_ends: list[AttemptEnded] = []
         self._check_wanted = asyncio.Event()
@@ -81,14 +81,14 @@ class WorkerHealth:
         self._is_stopping = False
 
     def problems(self) -> list[Problem]:
-        """What the last checks have found, the oldest problem first. Never blocks."""
+        """Return the findings of the latest checks, oldest first. Never blocks."""
         return [*self._problems.values(), *self._minor_problems]
 
     @property
     def why_closed(self) -> str:
-        """A fixed phrase for the oldest problem, for `Offer.closed`; empty without problems.
+        """A fixed phrase for the oldest problem, for use in the offer. Empty if the worker is healthy.
 
-        The problem's own text contains changing numbers, and each change would cause a new offer.
+        The problem's own text contains changing numbers, and each change would trigger a new offer.
         """
         if self.lacks_only_disk_space:
             return f"out of order: {_SUMMARIES[DISK_PRESSURE]}"
@@ -97,20 +97,20 @@ class WorkerHealth:
 
     @property
     def lacks_only_disk_space(self) -> bool:
-        """Whether disk pressure is all that closes this worker. At zero free space, the check of the disk fails too."""
+        """Whether disk pressure is the only problem. With no free space at all, the disk check fails too."""
         return {kind for kind, _ in self._problems} - {"disk"} == {DISK_PRESSURE}
 
     def suspect_disk_pressure(self) -> None:
-        """Ask the supervisor now. Until its next regular check, this worker could take and fail many tasks."""
+        """Trigger a supervisor check now. Before the next regular one, this worker could accept and fail many tasks."""
         if not any(kind == DISK_PRESSURE for kind, _ in self._problems):
             self._is_pressure_suspected = True
             self._check_wanted.set()
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
-        """Filter ended attempts: return those that can be reported now, and hold the rest until the next check.
+        """Return the finished attempts that can be reported now, and hold the rest until the next check.
 
         An attempt is held if the machine could not start it and no problem is known yet. It keeps its slot meanwhile,
-        so that this worker does not receive and return tasks as fast as it can.
+        so that this worker does not receive and reject tasks in a tight loop.
         """
         others = []
         for attempt in ended:
@@ -126,12 +126,12 @@ class WorkerHealth:
         return others
 
     def stop_holding(self) -> None:
-        """Return attempts at once from now on, because the worker stops."""
+        """Requeue attempts immediately from now on, because the worker is stopping."""
         self._is_stopping = True
         self._return_held()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Check again and again, until cancelled. `on_change` is called when `why_closed` has changed."""
+        """Run health checks until canceled. `on_change` is called whenever `unavailable_reason` changes."""
         with contextlib.closing(_CheckThread()) as thread:
             own = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
             supervisors = _RepeatedCheck(self._supervisor.check_machine)
@@ -155,7 +155,7 @@ class WorkerHealth:
                     await asyncio.wait_for(self._check_wanted.wait(), CHECK_S)
 
     def _collect(self, own: _RepeatedCheck, supervisors: _RepeatedCheck, margin: int) -> list[Problem]:
-        """Combine the latest findings of the worker's and the supervisor's checks with those that need no waiting."""
+        """Combine the latest results of the worker and supervisor checks with those of the non-blocking checks."""
         found = list(own.problems)
         if own.is_running and own.age_s > DISK_HANGS_S:
             found.append(_hanging_disk(self._directories[0]))
@@ -163,12 +163,12 @@ class WorkerHealth:
             found.append(problem)
         if problem := self._supervisor.problem():
             found.append(problem)
-        # A supervisor that the worker has started shares its disk and its limits. One cause is reported once.
+        # A supervisor started by the worker shares its disk and limits, so report each cause only once.
         known = set() if self._supervisor.is_service else {problem.kind for problem in found}
         return found + [problem for problem in supervisors.problems if problem.kind not in known]
 
     def _update(self, found: list[Problem]) -> None:
-        """Record and log the problems that close this worker, and drop those that were not found for RECOVERY_S."""
+        """Record and log the problems that make this worker unavailable, and drop those not seen for RECOVERY_S."""
         now = monotonic()
         self._minor_problems = [problem for problem in found if problem.kind not in _SUMMARIES]
         for problem in found:
@@ -185,7 +185,6 @@ class WorkerHealth:
                 del self._seen_at[key]
 
     def _return_held(self) -> None:
-        """Return the attempts that were held back."""
         ended = [_returned(attempt) for attempt in self._held_ends]
         self._held_ends = []
         if ended:
@@ -193,7 +192,7 @@ class WorkerHealth:
 
 
 class _RepeatedCheck:
-    """A check that may take long. Only one runs at a time. `start` gets the margin."""
+    """A potentially slow check, of which only one runs at a time. `start` is called with the margin."""
 
     def __init__(self, start: Callable[[int], asyncio.Future[list[Problem]]]) -> None:
         self.problems: list[Problem] = []  # the result of the last completed check
@@ -211,7 +210,7 @@ class _RepeatedCheck:
         return monotonic() - self._started_at
 
     def run(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """The check that still runs, or a new one."""
+        """Start the check unless it is already running, and return its future."""
         if self._running is None:
             self._started_at = monotonic()
             self._running = self._start(margin)
@@ -224,8 +223,11 @@ class _RepeatedCheck:
 
 
 class _CheckThread:
-    """A thread for checks that can block. An executor would need a new thread just when none can be started, and would
-    keep the daemon from exiting while a disk hangs."""
+    """A dedicated thread for blocking checks.
+
+    An executor would need a new thread just when none can be started, and would prevent the daemon from exiting while a
+    disk hangs.
+    """
 
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[Callable[[], None] | None]()
@@ -250,7 +252,7 @@ def _check_worker(directories: list[str], margin: int) -> list[Problem]:
 
 
 def _check_disks(directories: list[str], margin: int) -> Problem | None:
-    """The first problem. Each file system is tried once."""
+    """Return the first disk problem found, checking each file system once."""
     devices = set()
     for directory in directories:
         try:
@@ -269,11 +271,11 @@ def _hanging_disk(directory: str) -> Problem:
 
 
 def _why_not_started(attempt: AttemptEnded) -> str:
-    """The type of the error; empty if the attempt has started."""
+    """Return the type of the error that prevented the attempt from starting, or "" if it started."""
     error = decode_report(attempt.report).error if attempt.outcome == Outcome.SPAWN_FAILED else None
     return "" if error is None else error.type
 
 
 def _returned(attempt: AttemptEnded) -> AttemptEnded:
-    """The same end with the outcome RETURNED, so that the leader queues the task again."""
+    """Change the attempt's outcome to RETURNED, so that the leader requeues the task."""
     return replace(attempt, outcome=int(Outcome.RETURNED), started_utc=0.0)

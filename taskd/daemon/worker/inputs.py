@@ -1,11 +1,10 @@
-"""What a worker fetches before an attempt starts: the files that travel with the task, its secrets, and the file
-TASKD_INPUTS with the results of the task's dependencies.
+"""Fetches what an attempt needs before it starts: its files, its secrets, and its dependencies' results.
 
-The results are streamed to the disk, so that no process holds them in memory. Attempts with the same owner and the
-same dependencies share a file, so a worker fetches only one for all entries of an array. Only the worker can enter the
-directory of these files. Shims and handler processes get them as descriptors, because `ps` shows paths to all users.
+The results (TASKD_INPUTS) are streamed to disk, so that no process holds them in memory. Attempts with the same owner
+and dependencies share a file, so a worker fetches it once for a whole array. Only the worker can access the directory
+of these files. Shims and handler processes receive them as descriptors, because `ps` shows paths to all users.
 
-A shim copies the file into the attempt's directory, where it works in containers, and after a restart of the worker.
+A shim copies the file into the attempt's directory, where it is available in containers and after a worker restart.
 """
 
 from __future__ import annotations
@@ -53,11 +52,11 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
-REPORT_EVERY_S = 1.0  # An attempt that has its files sooner reports no phase.
+REPORT_EVERY_S = 1.0  # An attempt whose files arrive sooner reports no phase.
 
 
 class Inputs:
-    """Attempts that need files before they start; see `TaskRunner` in worker/runner/base.py."""
+    """Holds attempts until their inputs are fetched. See `TaskRunner` in worker/runner/base.py."""
 
     def __init__(
         self,
@@ -69,14 +68,16 @@ class Inputs:
         unpacked_data: UnpackedData,
         supervisor: SupervisorClient,
     ) -> None:
-        """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives, and last
-        that of the results, if the spec has the variable TASKD_INPUTS."""
+        """`start_now` starts an attempt whose inputs are complete.
+
+        It receives the archives' descriptors, followed by that of the results file if the spec has TASKD_INPUTS.
+        """
         self._start_now = start_now
         self._secrets = secrets
         self._supervisor = supervisor
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        # A file is removed when the last reference to its download is gone. `downloads_in_use` has the references
-        # of attempts, and `_newest_download` keeps the last file for the next entry of an array.
+        # A file is removed when the last reference to its download is dropped. `downloads_in_use` holds the attempts'
+        # references, and `_newest_download` keeps the last file for an array's next task.
         self.downloads_in_use: dict[AttemptKey, asyncio.Task[str]] = {}
         self._newest_download: asyncio.Task[str] | None = None
         self._files = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
@@ -88,13 +89,13 @@ class Inputs:
         self._ends = EndBuffer(on_progress)
 
     async def open(self) -> None:
-        """Create the directory, and remove the files of an earlier daemon: its commands have copies. Raises OSError."""
+        """Create the directory and remove a previous daemon's files, which its commands have copied. Raises OSError."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
         for name in os.listdir(self._directory):
             _unlink(f"{self._directory}/{name}")
 
     def connect(self, api: Answer) -> None:
-        """Fetch the results of earlier tasks from this API. Attempts that need results wait for this call."""
+        """Set the API from which dependency results are fetched. Attempts that need results wait for this call."""
         self._api.set_result(api)
 
     def start(self, begins: list[Begin]) -> None:
@@ -112,7 +113,7 @@ class Inputs:
             self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, download))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Give back an attempt that waits for its files. Other attempts are ignored."""
+        """Requeue an attempt that is waiting for its files. Other attempts are ignored."""
         if (waiting := self._waiting.pop(key, None)) is not None:
             waiting.cancel()
             self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
@@ -120,12 +121,12 @@ class Inputs:
     kill = terminate
 
     def give_back(self) -> None:
-        """Give back all attempts that wait for their files."""
+        """Requeue all attempts that are waiting for their files."""
         for key in tuple(self._waiting):
             self.terminate(key)
 
     async def close(self) -> None:
-        """Give back the attempts that have not started."""
+        """Requeue the attempts that have not started, and cancel all downloads."""
         self.give_back()
         self._ends.close()
         for file in (files := tuple(self._files.values())):
@@ -133,9 +134,9 @@ class Inputs:
         await asyncio.gather(*files, return_exceptions=True)
 
     async def _start_when_ready(self, begin: Begin, download: asyncio.Task[str] | None) -> None:
-        """Fetch the attempt's inputs, archives, checkpoint and secrets, and start it. Or report why it cannot start.
+        """Fetch the attempt's inputs, archives, snapshot and secrets, then start it or report why it cannot start.
 
-        `download` is the shared download of the results of its dependencies, if it has any.
+        `download` is the shared download of its dependencies' results, if it has any.
         """
         key = begin.key
         spec = begin.spec
@@ -151,7 +152,7 @@ class Inputs:
                 descriptors += await self.task_archives.open(spec.files.needed, key, spec, progress.add)
                 after_shared_archives = descriptors[len(spec.files.send) :]
                 for descriptor, (_, offset) in zip(after_shared_archives, spec.files.own, strict=False):
-                    # This task's own archive begins at `offset`. If the file is too short, the shim refuses it.
+                    # This task's own archive starts at `offset`. If the file is too short, the shim rejects it.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
                     progress.subject = "the files of the earlier tasks"
@@ -183,20 +184,22 @@ class Inputs:
         del self._waiting[key]
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...], with_arrays: bool) -> str:
-        """Write the results into the file, and return its path. `with_arrays` puts the result of each array itself
-        before those of its entries. Raises TaskdError, OSError."""
+        """Write the dependencies' results to `path` and return it. Raises TaskdError, OSError.
+
+        With `with_arrays`, each array's own result precedes those of its tasks.
+        """
         ask = await self._api
         caller = Caller(owner, is_admin=False, may_change=False)
         try:
-            with open(path, "xb") as file:  # noqa: ASYNC230  # it takes no time to make a new file
+            with open(path, "xb") as file:  # noqa: ASYNC230 # creating a file is fast
                 for condition in after:
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
                     query["without_metrics"] = "true"  # They decide nothing.
-                    # A retry that was made after the condition had come true must not leave a gap.
+                    # A retry created after the condition was met must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
                     await _write_body(await ask(ApiRequest("GET", target, query, caller)), file)
-            os.chmod(path, 0o444)  # A handler opens its descriptor again, through /proc.
+            os.chmod(path, 0o444)  # A handler reopens its descriptor through /proc.
         except BaseException:
             _unlink(path)
             raise
@@ -204,14 +207,14 @@ class Inputs:
 
 
 def _must_fetch(earlier_fetch: asyncio.Task[str] | None) -> bool:
-    """Whether a file was never fetched, or its fetch has failed."""
+    """Whether a file was never fetched, or its last fetch failed."""
     if earlier_fetch is None:
         return True
     return earlier_fetch.done() and earlier_fetch.exception() is not None
 
 
 class _FetchProgress:
-    """Reports once a second what is being fetched for one attempt, until it is closed."""
+    """Reports an attempt's download progress once a second, until closed."""
 
     def __init__(self, key: AttemptKey, on_progress: OnProgress) -> None:
         self.subject = "its files"
@@ -247,7 +250,7 @@ class _FetchProgress:
 
 
 def _error_type(error: TaskdError) -> str:
-    """The error type for an attempt whose inputs cannot be fetched. Temporary causes count as the machine's fault."""
+    """Return the error type for a failed input fetch. Transient causes count as machine errors."""
     if isinstance(error, (Unavailable, DiskFull)):
         return MACHINE_ERROR
     return INPUTS_MISSING if isinstance(error, NotFound) else NO_INPUTS
@@ -259,7 +262,7 @@ def _unlink(path: str) -> None:
 
 
 async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
-    """Write the body of a response to a file, up to BYTES_MAX in all. An error response is raised."""
+    """Write a response body to a file, up to BYTES_MAX in total. Raises the error of an error response."""
     if response.status != 200:
         error = error_of(response)
         # Other statuses are permanent: a retry would fail too.

@@ -1,8 +1,8 @@
-"""The services that have registered at this worker, following Consul's agent registration.
+"""Dynamic service registration on a worker, modeled on Consul's agent registration.
 
-Registrations are durable, and have no heartbeat or expiry: the connection check shows whether an instance is up. The
-settings take precedence. A registration that conflicts with them or with a Python handler, or whose owner has lost
-permission, is suspended and reported, but never deleted.
+Registrations are durable and have no heartbeat or expiry: the connection check shows whether an instance is up. The
+settings take precedence. A registration that conflicts with them or with a Python handler, or whose owner lost
+permission, is suspended and reported but never deleted.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Registrations:
     def configure(
         self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers, slots: int
     ) -> None:
-        """Apply the settings, at the start and at each reload."""
+        """Apply the settings at startup and on each reload."""
         self._configured = configured
         self._restricted_users = restricted_users
         self._slots = slots
@@ -73,7 +73,7 @@ class Registrations:
         self._apply()
 
     def problems(self) -> list[Problem]:
-        """The suspended registrations, and an unreadable file."""
+        """Report suspended registrations and an unreadable registrations file."""
         problems = []
         for name, reason in self._suspended.items():
             text = f"the registration of the service {name!r} is suspended: {reason}"
@@ -149,9 +149,9 @@ class Registrations:
             }
             self._check_usable(name, registration, self._type_holders(others))
             old = self._registered.get(name)
-            # An administrator who repeats a registration does not take it away from its owner.
+            # An administrator who repeats a registration does not take over its ownership.
             if old is None or old.declaration != registration.declaration or name in self._suspended:
-                # It goes first, so that it keeps its types if an older, suspended registration becomes valid again.
+                # Store it first, so that it keeps its types if an older, suspended registration becomes valid again.
                 await self._store({name: registration} | self._without(name))
             if name in self._suspended:  # The settings or the handlers have changed meanwhile.
                 raise Conflict(f"the registration is stored, but suspended: {self._suspended[name]}")
@@ -185,7 +185,7 @@ class Registrations:
             )
 
     def _type_holders(self, registered: Mapping[str, ServiceDeclaration]) -> dict[str, str]:
-        """For each type that is in use, a description of what serves it."""
+        """Map each type that is in use to a description of what serves it."""
         holders = dict.fromkeys(self._handler_types, "a Python handler")
         for name, declaration in self._configured.items():
             holders |= dict.fromkeys(declaration.types, f"the service {name!r} in [worker.services]")
@@ -238,7 +238,7 @@ class Registrations:
             self._load_error = ""
 
     async def _store(self, registered: dict[str, _Registration]) -> None:
-        """Make these registrations durable, and then apply them."""
+        """Persist these registrations, then apply them."""
         if self._load_error:  # Writing would destroy the registrations in that file.
             raise Unavailable(f"{self._path} cannot be read", advice="repair it or move it away, then: taskd reload")
         text = msgspec.json.encode(registered).decode()

@@ -1,7 +1,4 @@
-"""The runners of a worker: opens them in order, and makes the worker's offer.
-
-The *offer* describes to the leader what this worker can run: its slots, resources, labels and task types.
-"""
+"""Wires up a worker's runners and builds its offer: the slots, resources, labels and task types it advertises."""
 
 from __future__ import annotations
 
@@ -66,7 +63,7 @@ SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 
 
 class WorkerRunners:
-    """The runners of one worker, the stored output, and the offer."""
+    """A worker's runners, stored output, and offer."""
 
     def __init__(
         self,
@@ -82,13 +79,13 @@ class WorkerRunners:
         scheduler_directory: Path,
         restricted_users: RestrictedUsers,
     ) -> None:
-        """Construct and connect the parts of a worker. `settings.task_user` comes from the function `task_user`."""
+        """Construct and connect the worker's components. `settings.task_user` comes from `resolve_task_user`."""
         self._name = name
         self.journal = journal
         self.files = files
         self._post_event: Callable[[ev.Event], None] | None = None  # None until `connect`
         self.availability = Availability(directory / "pause.json")
-        self._current_settings = settings  # The offer is made from these. A reload replaces them.
+        self._current_settings = settings  # The offer is built from these. A reload replaces them.
         self.holds_scheduler_key = holds_scheduler_key
         self._settings = settings
         is_for_submitters = settings.task_user == SUBMITTER
@@ -106,7 +103,7 @@ class WorkerRunners:
             on_change=self._on_gpus_checked,
             restart_handlers=self.reload_handlers,
         )
-        self._offered_gpus = NOTHING_OFFERED  # the part of the last offer that is about GPUs
+        self._offered_gpus = NOTHING_OFFERED  # the GPU part of the last offer
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
         self.usage = UsageMeter(tasks_directory, self.gpus.usage)
         self._accepts_all_users = settings.task_user != "" or self.supervisor.is_service
@@ -162,9 +159,9 @@ class WorkerRunners:
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._release_and_report([], ended))
 
     def connect(self, post_event: Callable[[ev.Event], None]) -> None:
-        """Report to the node from now on, first what the previous daemon has left.
+        """Start reporting to the node, beginning with the state that the previous daemon left.
 
-        This is a separate step, because the node is constructed from `offer`, which needs open runners.
+        This is a separate step because the node is constructed from `offer`, which needs open runners.
         """
         self._post_event = post_event
         self.output.archive.on_kept = self.evictor.on_output_kept
@@ -189,12 +186,12 @@ class WorkerRunners:
             self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        """Receive the runners' starts and ends, and report them, except for failures that the health check holds."""
+        """Report the attempts that started or finished, except for failures that the health check holds back."""
         self.inputs.task_archives.on_ended(ended)
         self._release_and_report(started, self.health.hold_back(ended))
 
     def _release_and_report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        """Free the inputs and devices that attempts no longer need, and post their starts and ends to the node."""
+        """Free the inputs and devices that attempts no longer need, and post their progress to the node."""
         assert self._post_event is not None  # Attempts are started or resumed only after `connect`.
         if self.inputs.downloads_in_use:
             for attempt in ended:
@@ -222,9 +219,9 @@ class WorkerRunners:
             self._post_event(ev.GpusRenumbered({key: picked.names for key, picked in self._devices.held.items()}))
 
     def _report_offer_if_gpus_changed(self) -> None:
-        """Send a new offer if the GPUs or their labels have changed.
+        """Send a new offer if the GPUs or their labels changed.
 
-        Needless offers are avoided, because each gives back the attempts that wait here.
+        Redundant offers are avoided, because each one requeues the attempts that are waiting here.
         """
         if self._with_gpus(NOTHING_OFFERED) != self._offered_gpus:
             self.report_offer()
@@ -233,7 +230,7 @@ class WorkerRunners:
         return self._devices.applied(replace(offer, labels=self.gpus.inventory.labels() | offer.labels))
 
     def _load_journal(self) -> ev.JournalLoaded:
-        """The journal of this worker's previous daemon, and the attempts that are still running."""
+        """Load the previous daemon's journal, and adopt the attempts that are still running."""
         held = self.runner.resume()
         if held:
             log("info", "tasks continue", tasks=len(held))
@@ -242,7 +239,7 @@ class WorkerRunners:
         return replace(self.journal.load(), held=held)
 
     def change(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
-        """The settings were read again."""
+        """Apply reloaded settings."""
         self._current_settings = settings
         self._devices.change(settings)
         self.gpus.change(settings.gpus)
@@ -252,26 +249,26 @@ class WorkerRunners:
         self.services.forget_failures()
 
     async def check_settings(self) -> None:
-        """Find out which software and services of the settings can be offered. Returns within a second."""
+        """Check which of the configured software and services can be offered. Returns within a second."""
         await asyncio.gather(self.software.check(), self.services.check())
 
     def stop_starting(self) -> None:
-        """Give back the attempts that wait for their files or for a handler process. Running attempts continue."""
+        """Requeue the attempts that are waiting for their files or a handler process. Running attempts continue."""
         self.inputs.give_back()
         self.pool.stop_starting()
         self.health.stop_holding()
 
     async def watch_health(self) -> None:
-        """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
+        """Mark this worker unavailable and requeue unstarted attempts while it cannot run tasks, until canceled."""
 
         def on_change() -> None:
-            """Send the new offer. Give back unstarted attempts if the worker has closed, or else retry its handlers."""
+            """Send the new offer, then requeue unstarted attempts if unavailable, or else retry the handlers."""
             reason = self.availability.out_of_order = self.health.why_closed
             self.availability.lacks_only_disk_space = self.health.lacks_only_disk_space
             self.report_offer()
             if self.health.lacks_only_disk_space:
-                # The inputs of a task may have caused the pressure. Giving it back would evict them, and so end the
-                # pressure, again and again.
+                # A task's inputs may have caused the pressure. Requeuing it would evict them and clear the pressure,
+                # and the cycle would repeat.
                 return
             if reason:
                 self.inputs.give_back()
@@ -300,12 +297,12 @@ class WorkerRunners:
             found = replace(found, labels={**found.labels, SUBMITTERS_LABEL: "yes"})
         if self._accepts_all_users:
             return found
-        # Tasks run as the daemon's own user here. These labels keep away those that could abuse its key or its rights.
+        # Tasks run as the daemon's own user here. These labels exclude tasks that could abuse its key or privileges.
         own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
         return replace(found, labels=found.labels | own)
 
     def problems(self) -> list[Problem]:
-        """Why this worker cannot run some tasks, or any."""
+        """Return the problems that prevent this worker from running some or all tasks."""
         return [
             *self.health.problems(),
             *self.handler_problems(),
@@ -320,7 +317,7 @@ class WorkerRunners:
     def handler_problems(self) -> list[Problem]:
         """Report handlers that cannot be loaded, or whose type is taken by a service.
 
-        A worker without handlers also starts a process to look for them, but a failure of that process does no harm.
+        A worker without handlers also starts a process to look for them, but a failure of that process is harmless.
         """
         if not self._has_handlers:
             return []
@@ -357,7 +354,7 @@ class WorkerRunners:
 
 
 async def task_user(settings: WorkerSection, users: UserDirectory) -> str:
-    """The user that runs tasks. A daemon of root without this setting uses the packages' user, if it exists."""
+    """Return the user that runs tasks. A root daemon defaults to the user that the packages create, if it exists."""
     if settings.task_user or os.geteuid() != 0:
         return settings.task_user
     return USUAL_TASK_USER if await users.has_user(USUAL_TASK_USER) else ""
@@ -369,7 +366,7 @@ def _has_installed_handlers() -> bool:
 
 
 def _handler_problem(failed: LoadProblem, prefix: str) -> Problem:
-    """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
+    """Build the problem for a handler module. Its error may contain secrets, so it goes in the private detail."""
     advice = "correct it, then run on that machine: taskd reload"
     return Problem("handlers", prefix + failed.step, advice, subject=failed.step, detail=failed.error)
 
@@ -382,7 +379,7 @@ def _type_conflict(type: str) -> Problem:
 def _supervisor_client(
     context: WorkerContext, settings: WorkerSection, files_max: int, scheduler_directory: Path
 ) -> SupervisorClient:
-    """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
+    """Create the supervisor client, including how to start a supervisor if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
     connect = Connect(VERSION, context.worker, base_environment(settings.environment), user)
     configure = Configure(
@@ -409,8 +406,8 @@ def _supervisor_client(
             "install taskd as a service with the package, or run the worker as root",
             field="worker.task_user",
         )
-    delegated()  # The supervisor starts in the control group that we move to, and makes groups next to it.
+    delegated()  # The supervisor starts in the cgroup that we move to, and creates its cgroups next to it.
     if user:
         for above in (context.directory, context.directory.parent):
-            above.chmod(above.stat().st_mode | 0o111)  # The user of tasks can pass through, but not read.
+            above.chmod(above.stat().st_mode | 0o111)  # The task user can traverse the directory but not list it.
     return supervisor

@@ -1,9 +1,9 @@
-"""The HTTP services of one worker: connection checks, calls, and draining. registrations.py decides which there are.
+"""A worker's HTTP services: connection checks, calls, and draining. registrations.py decides which exist.
 
-A worker accepts the types of a service while that accepts connections. Failed calls are only reported here. The
-leader's circuit breakers keep further calls away (scheduler/leader/breakers.py).
+A worker accepts a service's types while the service accepts connections. Failed calls are only reported here; the
+leader's circuit breakers stop further dispatch (scheduler/leader/breakers.py).
 
-The reasons for this design are in docs/decisions/0102-http-services.md.
+See docs/decisions/0102-http-services.md for the rationale.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from taskd.util.system.own_thread import in_own_thread
 from taskd.worker.runner.http import CallResult, HttpCalls
 
 TICK_S = 0.5
-CHECK_S = 5.0  # The time between two checks of a service that accepts connections. Some servers log each check.
+CHECK_S = 5.0  # Interval between checks of a healthy service. Some servers log each check.
 CONNECT_S_MAX = 10.0
-ANSWER_WAIT_S = 1.0  # How long a start, a reload or a registration waits for a check. A slower check continues.
-FAILED_CALL_S = 600.0  # An older failure says nothing about a service that has had no call since.
+ANSWER_WAIT_S = 1.0  # How long startup, a reload or a registration waits for a check. A slower check keeps running.
+FAILED_CALL_S = 600.0  # An older failure is stale if the service has had no calls since.
 STARTUP_GRACE_S = 10.0  # A service may register this long before it listens, without being reported as a problem.
 SHOWN_URL_CHARS_MAX = 255
 
@@ -56,24 +56,24 @@ class ServiceInstance:
         parts = urlsplit(declaration.url)
         self.address: _Address = (parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80))
         self.accepts_connections = False
-        self.connect_error = ""  # of the last check
-        self.call_error = ""  # of the last call that has shown whether the service works
+        self.connect_error = ""  # from the last check
+        self.call_error = ""  # from the last call that showed whether the service works
         self.has_timed_out = False  # whether `call_error` is a timeout
         self.open_calls = 0
         self.drained: asyncio.Event | None = None  # None until the instance is withdrawn
         self.failed_at = 0.0
         self.starting_until = 0.0
-        self.check: asyncio.Future[str] | None = None  # the check that runs now
+        self.check: asyncio.Future[str] | None = None  # the check in progress
         self.check_due_at = 0.0
 
     @property
     def timeout_s(self) -> float:
-        """The time limit for a task that sets none; 0: none."""
+        """The default timeout for tasks that set none, or 0 for no timeout."""
         return SERVICE_TIMEOUT_S if self.declaration.timeout is None else self.declaration.timeout
 
     @property
     def info(self) -> ServiceInfo:
-        """The instance as the worker offers it."""
+        """The instance as advertised in the worker's offer."""
         declared = self.declaration
         info = ServiceInfo(
             self.name, declared.types, "up", declared.max_concurrent, self.timeout_s, declared.retries, self.shown_url
@@ -84,7 +84,7 @@ class ServiceInstance:
 
     @property
     def has_problem(self) -> bool:
-        """Whether the last check has failed, or a recent call."""
+        """Whether the last check or a recent call failed."""
         if self.connect_error:
             return monotonic() >= self.starting_until
         is_recent = monotonic() < self.failed_at + FAILED_CALL_S
@@ -92,36 +92,36 @@ class ServiceInstance:
 
     @property
     def needs_check(self) -> bool:
-        # A server with one thread accepts nothing during a call, and checks would fill its queue of connections.
+        # A single-threaded server accepts nothing during a call, and checks would fill its accept queue.
         is_busy = self.open_calls > 0 and self.accepts_connections and not self.call_error
         return self.check is None and not is_busy and monotonic() >= self.check_due_at
 
     def forget_failures(self) -> None:
-        """Forget failed calls, and make a connection check due."""
+        """Clear the call error and make a connection check due."""
         self.call_error = ""
         self.check_due_at = 0.0
 
     def on_checked(self, error: str) -> None:
-        """Record the result of a connection check. After a failure, the next check is due at once."""
+        """Record the result of a connection check. After a failure, the next check is due immediately."""
         self.accepts_connections = not error
         self.connect_error = f"{self.shown_url}: {error}" if error else ""
         self.check_due_at = 0.0 if error else monotonic() + CHECK_S
         if error:
-            self.call_error = ""  # The calls have failed for this reason, and checks will show its end.
+            self.call_error = ""  # This explains the failed calls, and checks will detect the recovery.
         else:
             self.starting_until = 0.0
 
     def on_called(self, result: CallResult, started_at: float) -> None:
-        """Record whether a call has found the service available. If not, a connection check is due at once."""
+        """Record whether a call found the service available. If not, a connection check is due immediately."""
         if started_at < self.failed_at:
-            return  # This call says nothing about the time after the last failure.
+            return  # The call started before the last failure, so its result is stale.
         if result.is_unavailable and result.error is not None:
             self.on_failed(result.error.message, has_timed_out=False)
         elif result.has_answered:
             self.call_error = ""
 
     def on_failed(self, error: str, *, has_timed_out: bool) -> None:
-        """Record that a call has found the service unavailable, or has timed out."""
+        """Record that a call found the service unavailable or timed out."""
         self.call_error = error
         self.has_timed_out = has_timed_out
         self.failed_at = monotonic()
@@ -163,7 +163,7 @@ class Services:
         self._update()
 
     def forget_failures(self) -> None:
-        """Forget the failed calls of all services, and make their connection checks due."""
+        """Clear the call errors of all services and make their connection checks due."""
         for instance in self.instances.values():
             instance.forget_failures()
         self._update()
@@ -177,25 +177,25 @@ class Services:
             await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
 
     async def recheck(self, instance: ServiceInstance) -> None:
-        """Check an instance that has just registered, and forget its failed calls. Waits for up to ANSWER_WAIT_S."""
+        """Check a newly registered instance and clear its call error. Waits for up to CHECK_WAIT_S."""
         if not instance.connect_error:  # Repeated registrations must not hide an outage.
             instance.starting_until = monotonic() + STARTUP_GRACE_S
         instance.forget_failures()
         self._update()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_WAIT_S):
-                if instance.check is not None:  # It may have begun before the service was listening.
+                if instance.check is not None:  # It may have started before the service was listening.
                     await asyncio.wait([instance.check])
                 self._start_checks()
                 if instance.check is not None:
                     await asyncio.wait([instance.check])
 
     async def watch(self) -> None:
-        """Check the services, until cancelled."""
+        """Check the services periodically until canceled."""
         while True:
             await asyncio.sleep(TICK_S if self.instances else CHECK_S)
             self._start_checks()
-            if any(it.connect_error or it.call_error for it in self.instances.values()):  # Problems depend on the time.
+            if any(it.connect_error or it.call_error for it in self.instances.values()):  # Problems are time-dependent.
                 self._update()
 
     def _start_checks(self) -> None:
@@ -215,7 +215,7 @@ class Services:
         for instance in instances:
             instance.check = None
             before = instance.accepts_connections, instance.connect_error
-            with contextlib.suppress(OSError):  # No thread could be started. That is a problem of the worker.
+            with contextlib.suppress(OSError):  # Out of threads, which is the worker's problem and not the service's.
                 instance.on_checked(check.result())
             has_changed |= before != (instance.accepts_connections, instance.connect_error)
         if has_changed:
@@ -239,7 +239,7 @@ class Services:
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     def apply_to(self, begin: Begin) -> Begin | ErrorInfo:
-        """The same attempt with the URL and the timeout of its service, if it has one. Or why that cannot run it."""
+        """Add the URL and timeout of the attempt's service, if it has one, or return why the service cannot run it."""
         spec = begin.spec
         instance = self._by_type.get(spec.type)
         if instance is None:
@@ -257,7 +257,7 @@ class Services:
         await self._calls.open()
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make the HTTP call of an attempt. If it goes to a service, record whether that was available."""
+        """Make an attempt's HTTP call. If it goes to a service, record whether the service was available."""
         if spec.type == "http":
             return await self._calls.call(key, spec)
         # Look the instance up again: since `apply_to`, it may have been withdrawn and reported as drained.
@@ -295,12 +295,12 @@ class Services:
 
     async def close(self) -> None:
         """See HttpCalls."""
-        self._on_change = lambda: None  # A check may still end.
+        self._on_change = lambda: None  # A check may still complete.
         await self._calls.close()
 
 
 def _connect_error(address: _Address) -> str:
-    """Why this address accepts no connection; empty if it does. No request is sent. Blocks."""
+    """Try to connect without sending a request. Return the error, or "" on success. Blocking."""
     try:
         socket.create_connection(address, CONNECT_S_MAX).close()
     except (OSError, UnicodeError) as error:
@@ -309,7 +309,7 @@ def _connect_error(address: _Address) -> str:
 
 
 def _problem(instance: ServiceInstance) -> Problem:
-    """The problem of a service that does not work. Its error may contain anything, so that is a private detail."""
+    """Build the problem for a failing service. Its error may contain secrets, so it goes in the private detail."""
     name = instance.name
     if instance.connect_error:
         text = f"the service {name!r} accepts no connections"

@@ -1,8 +1,7 @@
-"""Software that this worker has under a name ([worker.software]): virtual and conda environments, and programs that run
-a command, such as those for containers.
+"""A worker's named software ([worker.software]): virtual and conda environments, and wrapper commands.
 
-Software often lies on a network disk, which can hang or go away. So its paths are only touched in threads and in shims,
-and they are checked again and again.
+A wrapper command can run the task in a container, for example. Software is often on a network disk that can hang or
+disappear, so its paths are accessed only in threads and shims, and are rechecked periodically.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ from taskd.worker.runner.base import base_environment
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 CHECK_S = 3.0
-ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.
+ANSWER_WAIT_S = 1.0  # A slower check keeps running, and its previous result is used meanwhile.
 HANGS_S = 15.0
 
-Given = str | tuple[str, ...]  # the directory of an environment, or the words before a command
+Given = str | tuple[str, ...]  # an environment directory, or an argv prefix for the command
 
 
 class _Finding(Struct, frozen=True):
@@ -44,18 +43,18 @@ class _Finding(Struct, frozen=True):
 
 
 class _Installation:
-    """One name of [worker.software]. At most one check of it runs at a time."""
+    """One item of [worker.software]. At most one check of it runs at a time."""
 
     def __init__(self, given: Given) -> None:
         self.given = given
-        self.finding: _Finding | None = None  # None until the first check has ended
+        self.finding: _Finding | None = None  # None until the first check finishes
         self._check: asyncio.Future[_Finding] | None = None
         self._started_at = 0.0
 
     async def check(self, path: str) -> None:
-        """Inspect the installation in a thread, and update `finding`. `path` is the PATH of tasks.
+        """Inspect the installation in a thread and update `result`. `path` is the tasks' PATH.
 
-        A check that takes longer than ANSWER_WAIT_S continues, and a later call collects its result.
+        A check that takes longer than CHECK_WAIT_S keeps running, and a later call collects its result.
         """
         if self._check is None:
             self._check = asyncio.wrap_future(in_own_thread(partial(_inspect, self.given, path)))
@@ -71,7 +70,7 @@ class _Installation:
 
 
 class Software:
-    """The software of one worker. Only software that the last check has found is offered."""
+    """A worker's software. Only software that passed its last check is offered."""
 
     def __init__(self, settings: WorkerSection, node_name: str) -> None:
         self._node_name = node_name
@@ -85,7 +84,7 @@ class Software:
         return {SOFTWARE_LABEL + name: "yes" for name in self._offered}
 
     def change(self, settings: WorkerSection) -> None:
-        """The settings were read again. New software is offered after the next `check`."""
+        """Apply reloaded settings. New software is offered after the next `check`."""
         self._path = base_environment(settings.environment)["PATH"]
         kept = {
             name: installation
@@ -98,12 +97,12 @@ class Software:
         self._update()
 
     async def check(self) -> None:
-        """Look at all software again. Returns within ANSWER_WAIT_S."""
+        """Recheck all software. Returns within CHECK_WAIT_S."""
         await asyncio.gather(*(installation.check(self._path) for installation in self._installations.values()))
         self._update()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Check again and again, until cancelled. `on_change` is called when `labels` have changed."""
+        """Recheck periodically until canceled. `on_change` is called whenever `labels` changes."""
         while True:
             await asyncio.sleep(CHECK_S)
             before = self.labels
@@ -112,7 +111,7 @@ class Software:
                 on_change()
 
     def _update(self) -> None:
-        """Rebuild the offered software and the problems from the latest findings, and log new problems."""
+        """Rebuild the offered software and the problems from the latest check results, and log new problems."""
         reported = self.problems
         self.problems = []
         self._offered = {SLURM_JOB: tuple(subprograms.command("slurm-job"))}  # Every worker offers this software.
@@ -129,9 +128,9 @@ class Software:
                 log("warning", "software is not offered", name=name, reason=installation.finding.why_unusable)
 
     def apply_to(self, begin: Begin) -> Begin | ErrorInfo:
-        """The same attempt, to be run with the software that it names, or why it cannot be.
+        """Adapt an attempt to run with its requested software, or return why it cannot.
 
-        Afterwards `spec.software` is the directory of an environment, which the shim checks, or empty.
+        Afterwards `spec.software` is either an environment directory, which the shim checks, or empty.
         """
         spec = begin.spec
         if not spec.software:
@@ -153,7 +152,7 @@ class Software:
 
 
 def _job_environment(spec: TaskSpec, node_name: str) -> dict[str, str]:
-    """The variables for the first process of a Slurm job, with its numbers and with the CPUs that it has got."""
+    """Return the environment for a Slurm job's first process, including its job IDs and allocated CPUs."""
     cpus = max(1, spec.resources.get("cpus", 0) // THOUSANDTHS_PER_UNIT)
     numbers = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
     if spec.entry is not None:
@@ -170,18 +169,18 @@ def _inspect(given: Given, path: str) -> _Finding:
 
 
 def _needed_paths(given: Given, path: str) -> list[str]:
-    """The paths that must exist for this software: the `bin` of a directory, or a command's program and images."""
+    """Return the paths that must exist: an environment's `bin`, or a command's program and images."""
     if isinstance(given, str):
         return [f"{given}/bin"]
     program = given[0] if given else ""
-    # Of the arguments, only images count. Any other path may be one inside the container.
+    # Among the arguments, only images count. Any other path may be inside the container.
     absolute_paths = filter(os.path.isabs, given[1:])
     images = [word for word in absolute_paths if word.endswith(".sif")]
     return [shutil.which(program, path=path) or program, *images]
 
 
 def _is_missing(path: str) -> bool:
-    """Whether a path certainly does not exist. Tasks may see more than the service, such as home directories."""
+    """Whether a path definitely does not exist. Tasks may see more than the service, such as home directories."""
     try:
         os.stat(path)
     except PermissionError:

@@ -1,8 +1,8 @@
-"""Opens the archives that attempts name, and decides when the worker verifies one of them.
+"""Opens the archives that attempts reference, and decides when the worker verifies them.
 
-A shim verifies what it unpacks, but cannot remove a damaged copy: it runs as the user of the task. So the worker
-verifies the archives of an attempt that could not start, before their next use. The worker also verifies the files of
-functions, which no shim reads.
+A shim verifies what it unpacks, but cannot remove a corrupt archive because it runs as the task user. The worker
+therefore verifies the archives of an attempt that failed to start, before their next use. It also verifies the files of
+function tasks, which no shim reads.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.util.ipc.frames import close_all
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
-VERIFY_S = 60.0  # A large file of functions is verified at most this often.
-QUICK_BYTES_MAX = 1 << 20  # So few bytes take a few milliseconds, and are verified for each attempt.
+VERIFY_S = 60.0  # A large archive of a function task is verified at most this often.
+QUICK_BYTES_MAX = 1 << 20  # Verifying this much takes a few milliseconds, so it is done for every attempt.
 SUSPECTED_MAX = 10_000
-AHEAD_MAX = 1000  # Further archives are downloaded when their task comes.
-AHEAD_S = 3600.0  # An archive that was downloaded ahead is in use for this time, or until its task comes.
-DOWNLOADS_AT_ONCE = 2  # For one attempt. One archive arrives while the other is synced to the disk.
+AHEAD_MAX = 1000  # Further archives are downloaded when their task arrives.
+AHEAD_S = 3600.0  # A prefetched archive counts as in use for this long, or until its task arrives.
+DOWNLOADS_AT_ONCE = 2  # Per attempt. One archive downloads while the other is synced to disk.
 
 
 class TaskArchives:
@@ -34,17 +34,17 @@ class TaskArchives:
     def __init__(self, files: ArchiveAccess, unpacked_data: UnpackedData) -> None:
         self._files = files
         self._unpacked_data = unpacked_data
-        self._opened: dict[AttemptKey, list[str]] = {}  # for attempts that have not ended
+        self._opened: dict[AttemptKey, list[str]] = {}  # for unfinished attempts
         self._to_download_ahead = asyncio.Queue[str](AHEAD_MAX)
-        self._downloaded_ahead_at: dict[str, float] = {}  # when each archive was downloaded ahead; monotonic
+        self._downloaded_ahead_at: dict[str, float] = {}  # monotonic
         self._maybe_damaged: set[str] = set()
-        self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
+        self._verified_at: dict[str, float] = {}  # for large archives of function tasks; monotonic
 
     async def open(self, names: Sequence[str], key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> list[int]:
-        """Open the archives of an attempt, in this order. Raises as `ArchiveAccess.open` does.
+        """Open an attempt's archives and return their descriptors in order. Raises like `ArchiveAccess.open`.
 
-        /dev/null stands for a part of data that is only here in unpacked form. If the shim finds that form damaged,
-        the attempt is returned, and the next one downloads the archive.
+        /dev/null stands in for a data part that exists here only in unpacked form. If the shim finds that form corrupt,
+        the attempt is requeued and the next one downloads the archive.
         """
         self._opened[key] = list(names)
         for name in names:
@@ -54,7 +54,7 @@ class TaskArchives:
         waiting = enumerate(names)
 
         async def open_some() -> None:
-            """Open archives until none is waiting. Several of these loops run at once, and share the iterator."""
+            """Open archives until none is pending. Several of these loops run concurrently and share the iterator."""
             for place, name in waiting:
                 if name in unpacked:
                     opened[place] = os.open(os.devnull, os.O_RDONLY)
@@ -73,7 +73,7 @@ class TaskArchives:
         return [opened[place] for place in range(len(names))]
 
     async def _open(self, name: str, spec: TaskSpec, on_bytes: OnBytes) -> int:
-        """Open one archive. Verify it if it is suspected of damage, or is for functions and not recently verified."""
+        """Open one archive, verifying it if it may be corrupt, or is for a function and was not verified recently."""
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
         verifies = name in self._maybe_damaged or (is_for_functions and name not in self._verified_at)
@@ -85,13 +85,13 @@ class TaskArchives:
         return descriptor
 
     def download_ahead(self, names: Sequence[str]) -> None:
-        """Queue archives for prefetching, because a task that needs them will probably come. The excess is dropped."""
+        """Queue archives for prefetching, because a task is likely to need them. Drops them if the queue is full."""
         with contextlib.suppress(asyncio.QueueFull):
             for name in names:
                 self._to_download_ahead.put_nowait(name)
 
     async def keep_downloading_ahead(self) -> None:
-        """Prefetch the queued archives, until cancelled. Errors are ignored: the task tries again, and reports them."""
+        """Prefetch queued archives until canceled. Errors are ignored, because the task retries and reports them."""
         while True:
             name = await self._to_download_ahead.get()
             self._forget_old_downloads()
@@ -104,16 +104,16 @@ class TaskArchives:
         }
 
     def on_copy_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
-        """Count the archives of the checkpoint that an attempt resumes from as in use. To be called after `open`."""
+        """Mark the archives of the snapshot that an attempt resumes from as in use. Call this after `open`."""
         self._opened[key] += names
 
     def in_use(self) -> set[str]:
-        """The archives that attempts have opened, and those that were downloaded ahead."""
+        """Return the archives that attempts have open or that were prefetched."""
         self._forget_old_downloads()
         return set(self._downloaded_ahead_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
-        """Release the archives of ended attempts. If the machine could not start one, mark them for verification."""
+        """Release the archives of finished attempts. After a machine error at start, mark them for verification."""
         if not self._opened:
             return
         if len(self._maybe_damaged) > SUSPECTED_MAX:

@@ -1,4 +1,4 @@
-"""Lets numerical libraries start as many threads as a task has CPUs, and not as many as the machine has."""
+"""Limits the thread pools of numerical libraries to the task's CPUs rather than the machine's."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ THREAD_VARIABLES = (
 
 
 def with_thread_counts(begin: Begin) -> Begin:
-    """The same attempt with THREAD_VARIABLES, if it asks for CPUs. Variables that the task sets itself are kept."""
+    """Add THREAD_VARIABLES to an attempt that requests CPUs. Variables that the task sets itself are kept."""
     spec = begin.spec
     if "cpus" not in spec.resources or spec.type not in ("command", "python"):
         return begin

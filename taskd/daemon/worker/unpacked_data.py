@@ -1,6 +1,6 @@
-"""Removes the archives of `--data` once they are unpacked, so that a worker holds the data once (decision 0090).
+"""Removes `--data` archives once they are unpacked, so that a worker stores the data only once (decision 0090).
 
-A data set travels in *parts*, each of which is one archive. The supervisor has the unpacked parts.
+A data set is transferred in parts, each of which is one archive. The supervisor holds the unpacked parts.
 """
 
 from __future__ import annotations
@@ -17,33 +17,33 @@ from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.messages import DataParts
 
-KEPT_BYTES_MAX = 1 << 20  # A smaller archive stays. Tasks with little data then start without a question.
+KEPT_BYTES_MAX = 1 << 20  # Smaller archives are kept, so that tasks with little data start without a supervisor query.
 CHECK_S = 1.0
 ANSWER_S_MAX = 5.0
 ARCHIVES_TO_KEEP_MAX = 10_000
 
 
 class UnpackedData:
-    """The parts of data that this worker has only in unpacked form, or soon will."""
+    """Tracks the data parts that this worker has, or soon will have, only in unpacked form."""
 
     def __init__(self, files: Files, supervisor: SupervisorClient) -> None:
         self._files = files
         self._supervisor = supervisor
-        # The large parts of current attempts. They are checked every CHECK_S, until they are unpacked.
+        # The large parts of current attempts, checked every CHECK_S until they are unpacked.
         self._unpacking: dict[AttemptKey, DataParts] = {}
-        # The parts of attempts that have ended, and may have unpacked them since the previous check.
+        # The parts of finished attempts, which may have unpacked them since the previous check.
         self._awaiting_last_check: set[DataParts] = set()
-        # The names of archives that stay after unpacking, because a task may change their unpacked form.
+        # Archives that are kept after unpacking, because a task may modify their unpacked form.
         self._archives_to_keep: set[str] = set()
         self._has_work = asyncio.Event()  # Set while there are parts to check.
 
     async def without_archive(self, spec: TaskSpec) -> Collection[str]:
-        """The parts of this task's data that need no download although their archives are missing."""
+        """Return the task's data parts that are already unpacked, so that their missing archives are not needed."""
         missing = tuple(name for name in self._parts_of(spec) if not self._files.access.stored_bytes(name))
         return await self._unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
 
     def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """Note the large archives that an attempt is about to unpack, so that they are removed afterwards."""
+        """Record the large archives that an attempt is about to unpack, so that they are removed afterwards."""
         if large := tuple(
             name for name in self._parts_of(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
         ):
@@ -51,44 +51,44 @@ class UnpackedData:
             self._has_work.set()
 
     def on_ended(self, key: AttemptKey) -> None:
-        """Check the archives of an ended attempt one last time, in the next round of `keep_removing_archives`."""
+        """Schedule a final check of a finished attempt's archives for the next round of `remove_unpacked_archives`."""
         if (parts := self._unpacking.pop(key, None)) is not None:
             self._awaiting_last_check.add(parts)
 
     def keep_archives(self, names: Collection[str]) -> None:
-        """Exempt those of these archives from future removal that are missing now, after an attempt failed to start.
+        """After an attempt failed to start, exempt its currently missing archives from future removal.
 
-        A task may have changed their unpacked form. The next task would do so again, and cause another download.
+        A task may have modified their unpacked form. The next task would do so again and cause another download.
         """
         if len(self._archives_to_keep) > ARCHIVES_TO_KEEP_MAX:
             self._archives_to_keep.clear()
         self._archives_to_keep.update(name for name in names if not self._files.access.stored_bytes(name))
 
     async def keep_removing_archives(self) -> None:
-        """Delete the archives of each attempt's data as soon as all its parts are unpacked. Runs until cancelled."""
+        """Delete each attempt's data archives as soon as all of its parts are unpacked, until canceled."""
         while await self._has_work.wait():
             await asyncio.sleep(CHECK_S)
             for parts in {*self._unpacking.values(), *self._awaiting_last_check}:
                 self._awaiting_last_check.discard(parts)
                 if len(await self._unpacked(parts)) == len(parts.names):
                     self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
-                    with contextlib.suppress(OSError):  # The archives then stay until they are old.
+                    with contextlib.suppress(OSError):  # The archives then remain until they expire.
                         await asyncio.to_thread(self._files.deletion.remove_cached, parts.names)
             if not (self._unpacking or self._awaiting_last_check):
                 self._has_work.clear()
 
     def _parts_of(self, spec: TaskSpec) -> list[str]:
-        """The archives that a task needs only as data, so that the worker can do without them once unpacked."""
+        """Return the archives that a task needs only as data, which the worker can delete once they are unpacked."""
         files = spec.files
         if files is None or not files.data:
             return []
-        # The processes of functions are started again from the same open archives, so those have to stay.
+        # Function processes are restarted from the same open archives, so those must be kept.
         if spec.type != "command" or not self._files.access.is_cache:
             return []
         return sorted(set(files.needed).difference(replace(files, data={}).needed, self._archives_to_keep))
 
     async def _unpacked(self, parts: DataParts) -> list[str]:
-        """Ask the supervisor which of these parts are unpacked. Empty if it does not answer in time."""
+        """Query the supervisor for which of these parts are unpacked. Return an empty list on timeout."""
         try:
             return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), ANSWER_S_MAX)
         except TimeoutError:

@@ -1,4 +1,4 @@
-"""Measures what is really used of this machine, by tasks and by all other programs, and reports large changes."""
+"""Measures this machine's actual resource usage, by tasks and all other programs, and reports large changes."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from pathlib import Path
 from taskd.protocol.messages import GpuUsage, Usage
 from taskd.util.system.small_files import read_or_empty
 
-FIRST_S = 0.5  # Delay before the first report, because measuring the load takes two readings.
+FIRST_S = 0.5  # Measuring the load takes two readings.
 PERIOD_S = 5.0
 REFRESH_S = 60.0  # Small changes are reported after this time.
-# A change counts as large if it exceeds this share of the total. For the disk, the share is of the free space, so that
-# reports get more exact as the disk fills.
+# A change is large if it exceeds this fraction of the total. For the disk, it is a fraction of the free space, so that
+# reports get more precise as the disk fills.
 LOAD_STEP = 0.1
 MEMORY_STEP = 0.05
 DISK_STEP = 0.1
 
 
 class UsageMeter:
-    """Reads CPU time, memory and disk space. What cannot be read is reported as 0 of 0."""
+    """Reads CPU time, memory and disk space. Unreadable values are reported as 0 of 0."""
 
     def __init__(self, directory: Path, gpus: Callable[[], tuple[GpuUsage, ...]], root: Path = Path("/")) -> None:
-        """`directory` is on the disk where tasks run. Tests pass another `root` of the file system."""
+        """`directory` is on the disk where tasks run. Tests pass a different file system `root`."""
         self._directory = directory
         self._gpus = gpus
         self._root = root
@@ -33,7 +33,7 @@ class UsageMeter:
         self._all_ticks = 0
 
     async def run(self, report: Callable[[Usage], None]) -> None:
-        """Call `report` at each large change, and every REFRESH_S. Runs until cancelled."""
+        """Call `report` on each large change and every REFRESH_S, until canceled."""
         clock = asyncio.get_running_loop().time
         self._measure_cpus()
         await asyncio.sleep(FIRST_S)
@@ -48,7 +48,7 @@ class UsageMeter:
             await asyncio.sleep(PERIOD_S)
 
     async def measure(self) -> Usage:
-        """The usage now, with the mean CPU load since the last call."""
+        """Measure the current usage, with the mean CPU load since the last call."""
         cpus, cpu_load = self._measure_cpus()
         meminfo = read_or_empty(self._root / "proc/meminfo")
         return Usage(
@@ -61,7 +61,7 @@ class UsageMeter:
         )
 
     def _measure_cpus(self) -> tuple[int, float]:
-        """The number of CPUs, and the part of their time in which they were busy. See proc_stat(5)."""
+        """Return the number of CPUs and the fraction of time that they were busy. See proc_stat(5)."""
         lines = [line for line in read_or_empty(self._root / "proc/stat").splitlines() if line.startswith("cpu")]
         if not lines:
             return 0, 0.0
