@@ -1,8 +1,8 @@
-"""The journal of a worker: started attempts, outcomes until they are acknowledged, and the greatest term.
+"""The worker's journal: launched attempts, unacknowledged outcomes, and the highest term seen.
 
-Appending is one write, which survives the death of the process. `sync` makes it survive a crash of the machine too.
-When the file has grown large, it is rewritten with what still matters. That content fits into memory, because the
-core limits how many outcomes wait.
+An append is a single write, which survives a process crash. `sync` makes it survive a machine crash too. When the file
+grows large, it is rewritten with only the live state. That state fits in memory, because the core limits the number of
+pending outcomes.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from taskd.util.system.private_files import sync_directory
 from taskd.util.system.thread_pool import started_thread_pool
 from taskd.worker.journal.records import MAGIC, Ending, RecordReader, pack
 
-# The file is rewritten from this size on, or from twice its size after the last rewrite, if that is larger.
+# Compact at this size, or at twice the size after the last rewrite, whichever is larger.
 COMPACT_BYTES = 8 << 20
-RECORD_BYTES = 1 << 20  # Approximate size of one record when the file is rewritten.
+RECORD_BYTES = 1 << 20  # Approximate record size in a rewritten file.
 COPY_BYTES = 1 << 20
 
 
 class _JournalChange(Struct, array_like=True, frozen=True):
-    """One record. `is_fresh`: ignore all earlier records."""
+    """One journal record. `is_fresh` means that all earlier records are superseded."""
 
     is_fresh: bool
     term: Term | None
@@ -43,8 +43,10 @@ class _JournalChange(Struct, array_like=True, frozen=True):
 
 
 class Damage(Struct, frozen=True):
-    """A part of the file that could not be read, and where it was moved. Its outcomes are lost: those tasks run again
-    or fail, depending on their `on_lost`."""
+    """An unreadable part of the journal, and where it was moved.
+
+    Its outcomes are lost: those tasks rerun or fail, depending on their `on_lost`.
+    """
 
     moved_to: Path
     size_bytes: int
@@ -55,7 +57,7 @@ _decode_change = msgspec.msgpack.Decoder(_JournalChange).decode
 
 
 class _Content:
-    """The content of the journal, all records taken together."""
+    """The state that results from applying all journal records."""
 
     def __init__(self) -> None:
         self.term: Term | None = None
@@ -65,7 +67,6 @@ class _Content:
         self.ended: dict[AttemptKey, AttemptEnded] = {}
 
     def apply(self, change: _JournalChange | WriteJournal) -> None:
-        """Apply one record."""
         term = change.term
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
             self.term = term
@@ -81,7 +82,7 @@ class _Content:
             self.ended.pop(key, None)
 
     def records(self) -> Iterator[bytes]:
-        """Take a snapshot of the content now, and return an iterator that encodes it as records, in any thread."""
+        """Snapshot the state now, and return an iterator that encodes it as records. Any thread may consume it."""
         first = _JournalChange(
             is_fresh=True,
             term=self.term,
@@ -112,12 +113,12 @@ def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Itera
 
 
 class Journal:
-    """The open journal of one worker. To be used from one event loop. Its fsyncs run in a thread."""
+    """A worker's open journal. Use it from a single event loop. Fsyncs run in a background thread."""
 
     damage: Damage | None
     """The damage found when the journal was opened."""
     is_new = False
-    """Whether the file was missing or had no valid byte when it was opened."""
+    """Whether the file was missing or had no valid bytes when it was opened."""
 
     def __init__(self, path: Path, fd: int, size_bytes: int, live: _Content, damage: Damage | None) -> None:
         self.damage = damage
@@ -127,17 +128,20 @@ class Journal:
         self._size_bytes = size_bytes
         self._content = live
         self._compact_at_bytes = COMPACT_BYTES
-        self._is_behind = False  # a write failed: the file lacks something that is in memory
+        self._is_behind = False  # a write failed, so the file is missing some of the in-memory state
         self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
-        self._is_name_durable = False  # whether the name of this file in its directory is durable
+        self._is_name_durable = False  # whether the file's directory entry is durable
         self._executor = started_thread_pool(1, "journal")
-        self._job: asyncio.Future[None] | None = None  # the job in the thread
+        self._job: asyncio.Future[None] | None = None  # the job running in the background thread
         self._rewrite: _Rewrite | None = None
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> Journal:
-        """Open or create the journal. An incomplete record at the end is dropped. Damage, and everything after it, is
-        moved to `PATH.damaged` and reported in `damage`. Raises StoreError."""
+        """Open or create the journal. Raises StoreError.
+
+        An incomplete final record is dropped. Corrupt data and everything after it is moved to `PATH.damaged` and
+        reported in `damage`.
+        """
         path = Path(path).absolute()
         try:
             fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -147,7 +151,7 @@ class Journal:
             live, good_bytes, ending = _read(path)
             damage = _set_aside(path, good_bytes) if ending is Ending.DAMAGED else None
             os.ftruncate(fd, good_bytes)
-            # An empty file first gets its magic bytes, whose length is then its size.
+            # An empty file is initialized with the magic bytes.
             journal = cls(path, fd, good_bytes or os.write(fd, MAGIC), live, damage)
             journal.is_new = not good_bytes
             return journal
@@ -156,13 +160,15 @@ class Journal:
             raise StoreError(f"{path} cannot be read or repaired: {error.strerror}") from error
 
     def load(self) -> JournalLoaded:
-        """What the last process left. To be called once, directly after opening."""
+        """Return the state left by the previous process. Call once, right after opening."""
         live = self._content
         return JournalLoaded(live.term, list(live.open), list(live.ended.values()), live.proof, live.newest)
 
     def append(self, records: WriteJournal) -> None:
-        """Write a record that survives this process. Runs on the event loop. Raises StoreError; the record is then
-        written with the next one."""
+        """Append a record that survives a process crash. Runs on the event loop.
+
+        Raises StoreError, in which case the record is written together with the next one.
+        """
         assert self._fd >= 0, "the journal is closed"
         self._content.apply(records)
         if self._is_behind:
@@ -182,7 +188,7 @@ class Journal:
             self._start_rewrite()
 
     async def sync(self) -> None:
-        """Make everything written so far survive a crash of the machine too. Raises StoreError."""
+        """Make everything written so far survive a machine crash. Raises StoreError."""
         while self._job is not None:
             await asyncio.wait([self._job])
         assert self._fd >= 0, "the journal is closed"
@@ -210,11 +216,11 @@ class Journal:
         self._fd = -1
 
     def _catch_up(self) -> None:
-        """After a failed write: write everything again, over what may have been written partly."""
+        """Recover from a failed write by appending the full state in place of any partial record."""
         self._write(b"".join(self._content.records()))
 
     def _write(self, data: bytes) -> None:
-        """Append records, after cutting off any partial record that a failed write has left. Raises StoreError."""
+        """Append records, first truncating any partial record left by a failed write. Raises StoreError."""
         try:
             if self._is_behind:
                 os.ftruncate(self._fd, self._size_bytes)
@@ -239,7 +245,7 @@ class Journal:
     # -- Rewriting -----------------------------------------------------------------------------------------------------
 
     def _start_rewrite(self) -> asyncio.Future[None]:
-        """Write what still matters to a new file in the thread, then replace the old file."""
+        """Write the live state to a new file in the background thread, then replace the old file."""
         rewrite = self._rewrite = _Rewrite(self._path, self._content.records(), self._size_bytes)
         work = self._start_job(rewrite.run)
         work.add_done_callback(lambda _: self._end_rewrite(rewrite, work))
@@ -248,7 +254,7 @@ class Journal:
     def _end_rewrite(self, rewrite: _Rewrite, work: asyncio.Future[None]) -> None:
         """Add the records that arrived during the rewrite, and switch to the new file. On failure, keep the old one."""
         if self._fd < 0:
-            return  # The journal was closed meanwhile, together with the new file.
+            return  # The journal and the new file were closed in the meantime.
         self._rewrite = None
         try:
             work.result()
@@ -266,7 +272,7 @@ class Journal:
         self._is_name_durable = False
 
     def _start_job(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
-        """Run one job at a time in the thread."""
+        """Run a job in the background thread. Only one may run at a time."""
         assert self._job is None
         work = asyncio.get_running_loop().run_in_executor(self._executor, job, *args)
         self._job = work
@@ -278,8 +284,7 @@ class Journal:
 
 
 class _Rewrite:
-    """A new file that will replace the journal. The new file is made durable before the replacement, so that every
-    outcome that was durable stays durable."""
+    """A new file that will replace the journal. It is synced first, so that durable outcomes stay durable."""
 
     def __init__(self, path: Path, records: Iterator[bytes], old_bytes: int) -> None:
         """`records` replace the first `old_bytes` of the old file."""
@@ -299,7 +304,7 @@ class _Rewrite:
         os.fsync(self.fd)
 
     def add_tail(self, old_fd: int, end_bytes: int) -> None:
-        """Copy what was appended to the old file meanwhile. Raises OSError."""
+        """Copy the records that were appended to the old file during the rewrite. Raises OSError."""
         at = self._old_bytes
         while at < end_bytes:
             data = os.pread(old_fd, min(COPY_BYTES, end_bytes - at), at)
@@ -307,7 +312,7 @@ class _Rewrite:
             at += len(data)
 
     def discard(self) -> None:
-        """Close and delete the new file, so that the old one stays the journal."""
+        """Close and delete the new file, leaving the old journal in place."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
@@ -320,7 +325,7 @@ class _Rewrite:
 
 
 def _read(path: Path) -> tuple[_Content, int, Ending]:
-    """The content of the file, how many of its bytes are valid, and what follows them."""
+    """Replay the journal. Return its state, the number of valid bytes, and what follows them."""
     live = _Content()
     with path.open("rb") as file:
         records = RecordReader(file)
@@ -337,7 +342,7 @@ def _read(path: Path) -> tuple[_Content, int, Ending]:
 
 
 def _set_aside(path: Path, from_byte: int) -> Damage:
-    """Copy the end of the file to a separate file, durably."""
+    """Durably copy everything from `from_byte` onward to `PATH.damaged`."""
     target = path.with_name(path.name + ".damaged")
     size_bytes = 0
     with path.open("rb") as source, open(target, "wb", opener=_open_private) as copy:
@@ -354,7 +359,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _write(fd: int, data: bytes) -> None:
-    """Write all bytes at the end, usually in one call."""
+    """Write all of `data`, usually in a single system call."""
     written = os.write(fd, data)
     while written < len(data):
         written += os.write(fd, data[written:])

@@ -1,8 +1,7 @@
-"""Records in an append-only file. Each has a header with its length, the checksum of its body, and a checksum of the
-header.
+"""Checksummed records in an append-only file.
 
-Because of its own checksum, a valid header that promises more bytes than there are means that a crash cut the record
-short. Everything else is damage.
+Each record's header holds the body's length and checksum, and a checksum of the header itself. A valid header followed
+by too few bytes therefore indicates a torn write after a crash. Anything else is corruption.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import BinaryIO
 
-MAGIC = b"TASKDJ2\n"  # The first bytes of a file. The digit is the version of the format.
+MAGIC = b"TASKDJ2\n"  # The digit is the format version.
 
-_HEADER = struct.Struct(">III")  # bytes of the body, its CRC-32, CRC-32 of these eight bytes
+_HEADER = struct.Struct(">III")  # body length, body CRC-32, CRC-32 of the previous eight bytes
 _LENGTH_AND_SUM = struct.Struct(">II")
 _CHUNK_BYTES = 1 << 20
 
@@ -29,14 +28,17 @@ class Ending(Enum):
 
 
 def pack(body: bytes) -> bytes:
-    """The record of a body, at most 4 GiB."""
+    """Prefix a body of at most 4 GiB with its record header."""
     start = _LENGTH_AND_SUM.pack(len(body), zlib.crc32(body))
     return b"".join((start, zlib.crc32(start).to_bytes(4), body))
 
 
 class RecordReader:
-    """Reads the records of a file from its start. `good_bytes` is the end of the last valid record, and `ending` is
-    what follows that record. Both are final when the iteration has ended."""
+    """Iterates over a file's records from the start.
+
+    `valid_bytes` is the end of the last valid record, and `ending` describes what follows it. Both are final once
+    iteration finishes.
+    """
 
     def __init__(self, file: BinaryIO) -> None:
         self.good_bytes = 0
@@ -66,12 +68,12 @@ class RecordReader:
             self.good_bytes += len(header) + length
 
     def reject(self) -> None:
-        """Mark the last returned record as damaged. The caller then has to stop iterating."""
+        """Mark the last yielded record as damaged. The caller must then stop iterating."""
         self.ending = Ending.DAMAGED
 
     def _set_ending(self, *, is_torn: bool) -> None:
         """Classify the invalid bytes after the last good record as a torn write or as damage."""
-        # When a machine crashes, a file can end with zeros that were never written.
+        # After a machine crash, a file can end with zeros that were never written.
         self.ending = Ending.TORN if is_torn or self._is_zero_from(self.good_bytes) else Ending.DAMAGED
 
     def _is_zero_from(self, offset: int) -> bool:

@@ -1,1 +1,1 @@
-"""The runners of a worker: they run commands, Python handlers, functions and HTTP calls, and keep the output."""
+"""Task runners for commands, Python handlers, functions and HTTP calls, and storage for their output."""

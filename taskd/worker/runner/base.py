@@ -1,7 +1,7 @@
-"""What all runners share: their interface, the environment of a task, and how results are reported.
+"""Shared by all runners: the runner interface, the task environment, and outcome reporting.
 
-A runner gets attempts of one kind (commands, handlers, functions, HTTP calls), and reports when they started and how
-they ended. It makes no decisions: the core handles time limits, retries and the meaning of a signal.
+A runner executes attempts of one kind (commands, handlers, functions or HTTP calls) and reports when they start and how
+they finish. It makes no decisions: the core handles time limits, retries and the meaning of signals.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
 
-STARTED_AFTER_S = 0.01  # An attempt that ends sooner is never reported as started.
+STARTED_AFTER_S = 0.01  # An attempt that finishes sooner is never reported as started.
 
 # The variables that a task inherits from the daemon by default. The others may contain secrets.
 INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
@@ -55,40 +55,43 @@ PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class TaskRunner(Protocol):
-    """Runs attempts of one kind of task. Used on one event loop, not from threads.
+    """Runs attempts of one kind of task. Must be used from a single event loop.
 
-    The constructor takes an `on_progress` callback. The runner calls it on the event loop, never from inside `start`,
-    `terminate` or `kill`. Each attempt given to `start` is reported as ended exactly once. No method raises because of
-    a task, its spec or the machine.
+    The constructor takes an `on_progress` callback, which the runner calls on the event loop, never from inside
+    `start`, `terminate` or `kill`. Each attempt passed to `start` is reported as finished exactly once. No method
+    raises because of a task, its spec or the machine.
     """
 
     async def open(self) -> None:
-        """Get ready to run. Raises OSError where the machine does not permit it."""
+        """Initialize the runner. Raises OSError if the machine does not allow it."""
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts now. The core has already checked that slots are free."""
 
     def terminate(self, key: AttemptKey) -> None:
-        """Ask an attempt to end. If the request reaches it while it runs, its outcome is never OK, whatever it returns:
-        a program that saves its state and exits with 0 has not done its work. An unknown attempt is ignored."""
+        """Ask an attempt to stop. Unknown attempts are ignored.
+
+        If the request arrives while the attempt is running, its outcome is never OK, whatever it returns: a program
+        that saves its state and exits with 0 has not completed its work.
+        """
 
     def kill(self, key: AttemptKey) -> None:
         """Kill an attempt and all processes that it started. An unknown attempt is ignored."""
 
     async def close(self) -> None:
-        """Kill the attempts that still run, report their ends, and release all resources."""
+        """Kill any running attempts, report their outcomes, and release all resources."""
 
 
 class WorkerContext(Struct, frozen=True):
-    """The place and identity of a worker. They are the same for all its tasks."""
+    """A worker's paths and identity, shared by all its tasks."""
 
     directory: Path  # <state>/worker
     socket: str  # the path of this daemon's API socket
-    worker: str  # this worker's store id, 32 hexadecimal digits
+    worker: str  # this worker's store ID, 32 hex digits
     runs_as_submitter: bool = False  # Commands run as the users who submitted them.
 
     def environment(self, key: AttemptKey, entry: Entry | None) -> dict[str, str]:
-        """The environment variables that identify an attempt."""
+        """Return the environment variables that identify an attempt."""
         variables = {
             "TASKD_TASK_ID": key.task_text,
             "TASKD_ATTEMPT": str(key.number),
@@ -99,7 +102,7 @@ class WorkerContext(Struct, frozen=True):
 
 
 def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
-    """The daemon's environment variables that match the patterns in `inherited`. PATH is always set."""
+    """Return the daemon's environment variables that match the `inherited` patterns. PATH is always set."""
     kept = {}
     for name, value in os.environ.items():
         if _matches_any(name, inherited) and not _matches_any(name, NEVER_INHERITED):
@@ -109,9 +112,9 @@ def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
 
 
 def handler_environment() -> dict[str, str]:
-    """The daemon's environment variables that handler processes inherit: all except NOT_FOR_HANDLERS.
+    """Return the daemon's environment variables that handler processes inherit: all except NOT_FOR_HANDLERS.
 
-    Handlers get more than commands do, because they are the code of whoever runs the worker.
+    Handlers get more than commands do, because their code belongs to the worker's operator.
     """
     kept = {}
     for name, value in os.environ.items():
@@ -132,7 +135,7 @@ def _is_unicode(text: str) -> bool:
 def ended(
     key: AttemptKey, outcome: Outcome, report: Report, started_utc: float = 0.0, ended_utc: float | None = None
 ) -> AttemptEnded:
-    """Build the message that reports the end of an attempt.
+    """Build the message that reports a finished attempt.
 
     `started_utc` is 0 if the attempt never started, and `ended_utc` defaults to now.
     """
@@ -140,17 +143,17 @@ def ended(
 
 
 def not_started(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:
-    """The end of an attempt that could not be started."""
+    """Build the message for an attempt that failed to start."""
     return ended(key, Outcome.SPAWN_FAILED, Report(error=error))
 
 
 def say(level: int, event: str, **fields: object) -> None:
-    """Log an event of the runners."""
+    """Log a structured event."""
     logging.getLogger("taskd").log(level, event, extra={"fields": fields})
 
 
 class EndBuffer:
-    """Collects the ended attempts of a runner, and reports them in one batch per iteration of the event loop."""
+    """Collects a runner's finished attempts and reports them in one batch per event loop iteration."""
 
     def __init__(self, on_progress: OnProgress) -> None:
         self._on_progress = on_progress
@@ -162,11 +165,11 @@ class EndBuffer:
         self._ended.append(attempt)
 
     def lacks_files(self, key: AttemptKey, error: OSError) -> None:
-        """End an attempt that cannot start because the worker cannot create or open its files."""
+        """Report an attempt that failed to start because the worker could not create or open its files."""
         self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot create the task's files: {error}")))
 
     def close(self) -> None:
-        """Report all collected ends now."""
+        """Report all buffered outcomes now."""
         self._flush()
 
     def _flush(self) -> None:

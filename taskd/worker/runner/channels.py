@@ -1,6 +1,6 @@
-"""The worker's connections to a process that runs user code: requests go over a socket, answers through a pipe.
+"""The worker's connections to a process that runs user code: requests go over a socket, responses through a pipe.
 
-Nothing that such a process does may block the worker, or take its descriptors:
+Nothing that such a process does may block the worker, or exhaust its descriptors:
 
 - A socket could carry descriptors to the worker, and even discarding them can block (SO_LINGER). So the worker shuts
   down the receiving direction before the process starts.
@@ -27,12 +27,12 @@ import msgspec
 from taskd.util.ipc.frames import READ_BYTES, FrameStream, take_frames
 from taskd.util.system.own_thread import in_own_thread
 
-# What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
+# Raised by the decoders for malformed messages, and by `take_frames` for oversized frames.
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
 
 
 def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:
-    """A socket that does not block and can only send, and the descriptor of its other end. Raises OSError."""
+    """Create a non-blocking, send-only socket. Return it with the descriptor of its other end. Raises OSError."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
     ours.shutdown(socket.SHUT_RD)
     ours.setblocking(False)
@@ -40,9 +40,9 @@ def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:
 
 
 class RequestSocket:
-    """Sends frames and open files to a process. The frames of one turn of the event loop are sent together.
+    """Sends frames and file descriptors to a process, batching the frames of each event loop iteration.
 
-    Raises OSError. The caller owns `their_end`.
+    Raises OSError. The caller owns `child_fd`.
     """
 
     def __init__(self) -> None:
@@ -65,30 +65,30 @@ class RequestSocket:
         """Whether the process has not yet read everything that was sent to it."""
         if self._stream.is_behind:
             return True
-        # TIOCOUTQ returns a C int, which is not zero while sent data is still in the kernel's buffer.
+        # TIOCOUTQ returns a C int that is nonzero while sent data is still in the kernel's buffer.
         return self._stream.fileno() >= 0 and any(fcntl.ioctl(self._stream.fileno(), termios.TIOCOUTQ, bytes(4)))
 
     @property
     def unsent_bytes(self) -> int:
-        """The size of the frames that wait in the worker's memory."""
+        """The size of the frames still queued in the worker's memory."""
         return self._stream.unsent_bytes
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
-        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
+        """Send a frame at the end of the current loop iteration. Takes ownership of the descriptors."""
         self._stream.send(body, descriptors)
         self._flush_soon()
 
     def end_sending(self) -> None:
-        """Let the process read the end of the stream, after all queued frames."""
+        """Signal EOF to the process after all queued frames have been sent."""
         self._is_ending = True
         self._flush_soon()
 
     def close(self) -> None:
-        """Close the socket, and drop what was not sent or not read.
+        """Close the socket, discarding unsent and unread frames.
 
-        Unread frames are drained through our copy of the process's end. They may carry descriptors, which the kernel
-        counts against the limit of the worker's user. Closing alone would not free them if the process has passed its
-        end on to another process that keeps running.
+        Unread frames are drained through our duplicate of the process's end. They may carry descriptors, which the
+        kernel counts against the limit of the worker's user. Closing alone would not free them if the process passed
+        its end to another process that keeps running.
         """
         if self._waits_until_writable:
             self._waits_until_writable = False
@@ -98,7 +98,7 @@ class RequestSocket:
         is_unread = self.is_unread
         self._stream.close()
         if is_unread:
-            in_own_thread(partial(_drain, self._their_socket))  # The process can hold the lock that reading needs.
+            in_own_thread(partial(_drain, self._their_socket))  # The process may hold the lock that a read needs.
         else:
             self._their_socket.close()
 
@@ -116,7 +116,7 @@ class RequestSocket:
             self._stream.flush()
             if self._is_ending and not self._stream.is_behind:
                 self._stream.end_sending()
-        except OSError:  # The process reads the end of the stream, if it reads at all, and exits.
+        except OSError:  # The process will see EOF, if it is still reading, and exit.
             self.close()
             return
         if self._stream.is_behind and not self._waits_until_writable:
@@ -127,18 +127,18 @@ class RequestSocket:
 
 
 def _drain(connection: socket.socket) -> None:
-    """Discard everything that waits in a socket, including descriptors, and close the socket."""
+    """Discard everything queued in a socket, including descriptors, and close it."""
     with connection, contextlib.suppress(OSError):
         while connection.recv(READ_BYTES, socket.MSG_DONTWAIT):
             pass
 
 
 class AnswerPipe:
-    """Reads the frames that a process sends. Raises OSError. The caller owns `their_end`.
+    """Reads the frames that a process sends. Raises OSError. The caller owns `child_fd`.
 
     Args:
-        on_frame: Gets each frame. It may raise one of UNREADABLE.
-        on_unreadable: Called after such an error. Nothing more is read then.
+        on_frame: Called with each frame. May raise one of DECODE_ERRORS.
+        on_decode_error: Called after such an error, at which point reading stops.
     """
 
     def __init__(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> None:
@@ -151,12 +151,11 @@ class AnswerPipe:
         self._loop.add_reader(self._descriptor, self._read)
 
     def read_rest(self) -> None:
-        """Read what a process has sent before it ended. Does not wait."""
+        """Read whatever the process sent before it exited, without blocking."""
         while self._descriptor >= 0 and self._read():
             pass
 
     def close(self) -> None:
-        """Read nothing more."""
         if self._descriptor >= 0:
             self._loop.remove_reader(self._descriptor)
             os.close(self._descriptor)

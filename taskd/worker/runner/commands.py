@@ -1,10 +1,10 @@
-"""Runs `command` tasks: programs in any language, each in a session of its own.
+"""Runs `command` tasks: arbitrary programs, each in its own session.
 
-This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
-A shim (worker/supervisor/shim/) sets up the environment that docs/reference/task-environment.md describes. Commands
-continue while the worker restarts: the supervisor keeps a note with the data that the next worker needs.
+This is the worker's side: it turns a task into a supervisor request, and the supervisor's response into a report. A
+shim (worker/supervisor/shim/) sets up the environment described in docs/reference/task-environment.md. Commands keep
+running across a worker restart: the supervisor holds a recovery note with the data that the next worker needs.
 
-The supervisor knows the process of an attempt by a *name*, which is the attempt's fencing token (`key.fence`).
+The supervisor identifies an attempt's process by `name`, which is the attempt's fencing token (`key.fence`).
 """
 
 from __future__ import annotations
@@ -56,19 +56,19 @@ from taskd.worker.supervisor.private_directories import owner_digest
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 CLOSE_S_MAX = 15.0
-# Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.
+# Python buffers output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
-_NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
+_NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form comes from `python -m`.
 _DENIED = re.compile(rb"[Pp]ermission denied")
 
 
 class Note(Struct, array_like=True, frozen=True):
-    """The facts about an attempt that the worker needs after a restart. A note contains no secrets."""
+    """What a restarted worker needs to know about an attempt. Contains no secrets."""
 
     key: AttemptKey
     spec: TaskSpec
-    # CLOCK_MONOTONIC, which stops during a suspend. Notes do not survive a reboot. None in those of older versions.
+    # CLOCK_MONOTONIC, which stops during suspend. Notes do not survive a reboot. None if written by an older version.
     started_at: float | None = None
 
 
@@ -87,8 +87,8 @@ class CommandRunner:
         supervisor: SupervisorClient,
         files: tuple[str, str],
     ) -> None:
-        """`files` has the socket path of the file process, and the secret that signs the keys of tasks."""
-        self.keeps_tasks = False  # True: commands continue after `close`.
+        """`files` is the file server's socket path and the secret that signs task keys."""
+        self.keeps_tasks = False  # If True, commands keep running after `close`.
         self._context = context
         self._on_progress = on_progress
         self._end_buffer = EndBuffer(on_progress)
@@ -98,44 +98,42 @@ class CommandRunner:
         self._running: dict[str, Capture] = {}  # the output of running attempts, by fencing token
         self._awaiting_journal: dict[
             AttemptKey, Capture
-        ] = {}  # the output of attempts whose ends are not in the journal yet
-        # By fencing token: the warnings for a failed command, each with the error in its stderr that calls for it.
+        ] = {}  # the output of attempts whose outcomes are not yet journaled
+        # By fencing token: maps a stderr pattern to the warning to add if a failed command's stderr matches it.
         self._failure_hints: dict[str, dict[re.Pattern[bytes], str]] = {}
-        # the fencing tokens of attempts whose last line may be their result
+        # Fencing tokens of attempts whose last line of output may be their result.
         self._fences_with_printed_result: set[str] = set()
         self._all_ended: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
-        """Get ready to run."""
         self._loop = asyncio.get_running_loop()
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts."""
         for begin in begins:
             self.start_with_files(begin, ())
 
     def terminate(self, key: AttemptKey) -> None:
-        """Ask the processes of the attempt to end: see worker/supervisor/shim/termination.py."""
+        """Ask the attempt's processes to exit: see worker/supervisor/shim/termination.py."""
         if (name := key.fence) in self._running:
             self._supervisor.terminate(name)
 
     def kill(self, key: AttemptKey) -> None:
-        """Send KILL to all processes that the attempt started."""
+        """Send SIGKILL to all processes that the attempt started."""
         if (name := key.fence) in self._running:
             self._supervisor.kill(name)
 
     def end_delivery(self, effect: EndDelivery) -> None:
-        """Kill the attempt, and do not wait until its result files have been uploaded."""
+        """Kill the attempt without waiting for its result upload to finish."""
         if (name := effect.key.fence) in self._running:
             self._supervisor.kill(name, effect.reason)
 
     def send_signal(self, effect: SendSignal) -> None:
-        """Send a signal to processes of the attempt."""
+        """Send a signal to the attempt's processes."""
         if (name := effect.key.fence) in self._running:
             self._supervisor.pass_to_shim(SignalProcess(name, effect.number, effect.target))
 
     def connect_stream(self, effect: ConnectStream) -> None:
-        """Ask the attempt's shim to connect to a client's stream, such as a terminal, at the file process."""
+        """Ask the attempt's shim to connect to a client's stream, such as a terminal, through the file server."""
         if (name := effect.key.fence) in self._running:
             socket, secret = self._files
             self._supervisor.pass_to_shim(
@@ -143,7 +141,7 @@ class CommandRunner:
             )
 
     async def close(self) -> None:
-        """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
+        """Kill and wait for the running commands unless `should_keep_tasks` is set, then report all outcomes."""
         if not self.keeps_tasks:
             for capture in tuple(self._running.values()):
                 self.end_delivery(EndDelivery(capture.key, "its worker has ended"))
@@ -155,7 +153,7 @@ class CommandRunner:
         self._end_buffer.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
-        """Release the output files and the supervisor's records of attempts whose ends are now in the journal."""
+        """Release the output files and supervisor records of attempts whose outcomes are now journaled."""
         captures = [capture for end in attempts if (capture := self._awaiting_journal.pop(end.key, None)) is not None]
         for capture in captures:
             self._output.release(capture)
@@ -163,9 +161,10 @@ class CommandRunner:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Create the output files of an attempt, and ask the supervisor to start its command.
+        """Create an attempt's output files and ask the supervisor to start its command.
 
-        `stored` are the descriptors of its archives, and then that of TASKD_INPUTS if any. The caller closes them.
+        `stored` holds the descriptors of its archives, followed by that of TASKD_INPUTS, if any. The caller closes
+        them.
         """
         key = begin.key
         spec = begin.spec
@@ -208,7 +207,7 @@ class CommandRunner:
         self._supervisor.start(message, self, files)
 
     def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
-        """What the shim needs to run this attempt: its arguments, its variables, and the files to transfer."""
+        """Build what the shim needs to run this attempt: arguments, environment and file transfers."""
         files = spec.files
         socket, secret = self._files
         transfer = None
@@ -231,10 +230,10 @@ class CommandRunner:
         variables = {**DEFAULT_VARIABLES, **line.environment, **self._context.environment(key, spec.entry)}
         return structs.replace(line, environment=variables)
 
-    # -- Attempts of an earlier worker ---------------------------------------------------------------------------------
+    # -- Recovery after a worker restart -------------------------------------------------------------------------------
 
     def resume(self) -> list[RunningAttempt]:
-        """Take over the attempts that an earlier worker started, including those that have ended since."""
+        """Adopt the attempts that a previous worker process started, including those that have since finished."""
         found = []
         for name, (kept, started_utc) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
@@ -247,27 +246,27 @@ class CommandRunner:
             found.append(RunningAttempt(kept.key, kept.spec, started_utc, ran_s))
         return found
 
-    # -- What the supervisor reports -----------------------------------------------------------------------------------
+    # -- Supervisor callbacks ------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """Report that the attempt has started, or has made progress."""
+        """Report that the attempt started or made progress."""
         if (capture := self._running.get(began.name)) is not None:
             started = AttemptStarted(capture.key, began.started_utc, began.progress, began.copies, began.memory_bytes)
             self._on_progress([started], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
-        """End the attempt with the outcome that the supervisor reports."""
+        """Finish the attempt with the outcome reported by the supervisor."""
         self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_utc, end.ended_utc)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """End the attempt as lost, because the supervisor will not report its outcome."""
+        """Finish the attempt as lost, because the supervisor will never report its outcome."""
         if name in self._running:
             self._finish(name, Outcome.LOST, Report(error=error), started_utc=0.0, ended_utc=None)
 
     def _finish(self, name: str, outcome: Outcome, report: Report, started_utc: float, ended_utc: float | None) -> None:
-        """Add the output, the printed result and any advice to the report of an attempt, and report its end.
+        """Add the output, printed result and any advice to an attempt's report, and report the attempt as finished.
 
-        The output files stay until `written_down` confirms that the end is in the journal.
+        The output files are kept until `on_journaled` confirms that the outcome is in the journal.
         """
         capture = self._running.pop(name)
         if started_utc and ended_utc is not None:
@@ -297,10 +296,10 @@ def _resume_plan_of(spec: TaskSpec) -> ResumePlan | None:
 
 
 def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
-    """Choose the private directory of an attempt. Returns the fencing token of the attempt that creates it.
+    """Choose an attempt's scratch directory, identified by the fencing token of the attempt that created it.
 
-    `taskd exec` and a resumed task use the directory of an earlier attempt. Other commands get a new one, unless they
-    work in an absolute path. An empty result means a temporary directory that is never kept.
+    `taskd exec` and resumed tasks reuse an earlier attempt's directory. Other commands get a new one, unless their
+    `cwd` is absolute. An empty result means a temporary directory that is never retained.
     """
     if spec.exec_of is not None and spec.exec_of.fence:
         return spec.exec_of.fence
@@ -312,17 +311,17 @@ def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
 
 
 def _may_drop_report(spec: TaskSpec) -> bool:
-    """Whether the task may have more attempts than its record keeps reports. Short output then needs its file too."""
+    """Whether the task may have more attempts than its record keeps reports for, so even short output needs a file."""
     return spec.retries >= REPORTS_KEPT or spec.resumes
 
 
 def _prints_result(spec: TaskSpec) -> bool:
-    """Whether the last line of stdout may be the task's result. That holds for entries of a sweep with parameters."""
+    """Whether the last line of stdout may be the task's result, as it is for array tasks with parameters."""
     return spec.entry is not None and bool(spec.entry.parameters)
 
 
 def _advice_for_missing_module(spec: TaskSpec) -> str:
-    """What to change if this task does not find a Python module. Empty if the task has chosen its own software."""
+    """Return the advice for a missing Python module, or "" if the task selected its own environment."""
     if spec.files is not None and spec.files.environment:
         return "a Python module is missing: list its package in the project's dependencies (your own as `-e .`)"
     if spec.files is not None and spec.files.project is not None:
@@ -335,9 +334,9 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
 
 
 def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
-    """The advice for a task that fails with "Permission denied". Empty if there is none.
+    """Return the advice for a task that fails with "Permission denied", or "" if there is none.
 
-    We do not know which file was denied, so it lists each way in which the task has fewer rights than its owner.
+    The denied file is unknown, so this lists every way in which the task has fewer permissions than its owner.
     """
     differences = []
     if line.files is not None and line.files.data:
@@ -351,10 +350,10 @@ def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
 
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
-    """Build the note that the supervisor keeps, so that a restarted worker can take over this attempt.
+    """Build the note that the supervisor stores so that a restarted worker can adopt this attempt.
 
-    The spec is cut down to what that worker needs. The user's variables and the values of parameters are left out,
-    because a note must not contain secrets.
+    The spec is reduced to what that worker needs. User variables and parameter values are omitted, because a note must
+    not contain secrets.
     """
     env = {}
     for name, value in spec.env.items():
@@ -379,5 +378,5 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
 
 
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
-    """The note and the UTC start time of each attempt that an earlier worker left with the supervisor, by name."""
+    """Return the note and start time of each attempt that a previous worker left with the supervisor, by name."""
     return {name: (_decode_note(held.note), held.started_utc) for name, held in supervisor.held.items()}

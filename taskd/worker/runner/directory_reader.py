@@ -1,4 +1,4 @@
-"""Lets a shim list or pack the files in the directory of a command. The worker itself cannot read that directory."""
+"""Uses a shim to list or pack the files in a command's directory, which the worker itself cannot read."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ PART_BYTES = 64 << 10
 
 
 class DirectoryReader:
-    """A shim that reads one directory (worker/supervisor/shim/reader.py). It takes no slot; implements ProcessOwner.
+    """Runs a shim that reads one directory (worker/supervisor/shim/reader.py). Uses no slot. Implements ProcessOwner.
 
     Args:
-        files: The socket path of the file process, and the secret that signs the keys of tasks.
-        on_end: Called once, when the shim is done. That is later than its answer if it sends an archive.
+        files: The file server's socket path and the secret that signs task keys.
+        on_done: Called once when the shim exits. If it streams an archive, this is after its response.
     """
 
     def __init__(
@@ -37,9 +37,9 @@ class DirectoryReader:
         self._error.add_done_callback(lambda _: on_end())
 
     async def ask(self, query: FileQuery) -> bytes:
-        """Start the shim with this query, and return its answer: the msgpack of FoundFiles.
+        """Start the shim with this query and return its response, a msgpack-encoded FoundFiles.
 
-        Raises NotFound if the directory is gone, and Unavailable after any other failure.
+        Raises NotFound if the directory is gone, and Unavailable on any other failure.
         """
         try:
             ours, theirs = socket.socketpair()
@@ -75,13 +75,13 @@ class DirectoryReader:
         )
 
     def on_began(self, began: ProcessBegan) -> None:
-        """Ignore the start of the shim: only its answer and its end matter."""
+        """No-op: only the shim's response and exit matter."""
         pass
 
     def on_ended(self, ended: ProcessEnded) -> None:
-        """Record the shim's error, if any, for `ask`. This also triggers `on_end`."""
+        """Record the shim's error, if any, for `run_query`. This also triggers `on_done`."""
         self._error.set_result(decode_report(ended.report).error)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """Record for `ask` that the supervisor is gone. This also triggers `on_end`."""
+        """Record for `run_query` that the supervisor is gone. This also triggers `on_done`."""
         self._error.set_result(error)

@@ -1,13 +1,13 @@
-"""Runs `http` tasks: calls to services, so that any language can implement a task behind a URL.
+"""Runs `http` tasks: calls to services, so that a task can be implemented in any language behind a URL.
 
-The body of the request is the task's params as JSON; the JSON of a good answer is the result, any other text becomes a
-JSON string. A good answer that cannot be kept is a success without a result. A service can explain a failure with
-`{"error": {"type": "...", "message": "..."}}`.
+The request body is the task's params as JSON. The JSON body of a successful response is the result, and any other text
+becomes a JSON string. A successful response that cannot be stored is a success without a result. A service can explain
+a failure with `{"error": {"type": "...", "message": "..."}}`.
 
-In headers `${NAME}` stands for the secret that the task has under this name.
+In headers, `${NAME}` expands to the task's secret of that name.
 
-A call goes only to the host of its URL: no proxy from the environment, and no cookies. A redirect is followed only
-within the same origin, and only if it repeats the request unchanged. The core limits the duration of a call; this
+A call goes only to the host in its URL: proxies from the environment and cookies are not used. A redirect is followed
+only within the same origin, and only if it repeats the request unchanged. The core limits a call's duration; this
 module limits only the time to connect.
 """
 
@@ -53,11 +53,11 @@ from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, end
 from taskd.worker.supervisor.shim.task_files import ERROR_BYTES_MAX, Fault
 
 CONNECT_S_MAX = 30.0
-CONNECTION_CHECK_S = 1.0  # How often the connection is checked while no part of the body arrives.
+CONNECTION_CHECK_S = 1.0  # How often to check the connection while no body data is arriving.
 REDIRECTS_MAX = 5
-HEADER_BYTES_MAX = 64 << 10  # one header of an answer
+HEADER_BYTES_MAX = 64 << 10  # per response header
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
-DISCARDED_BYTES_MAX = 64 << 20  # How much is read of a good answer that is too large to keep.
+DISCARDED_BYTES_MAX = 64 << 20  # How much to read of a successful response that is too large to store.
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 300
 AFTER_IDS_MAX = 100  # They take 3.7 KB. By default, nginx and Apache reject a header of more than 8 KB.
@@ -66,28 +66,28 @@ NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a la
 FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
 _TRACE_HEADERS = ("traceparent", "tracestate")  # W3C Trace Context. A task has them as labels.
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
-_PLAIN_CHARACTERS = string.punctuation.replace("%", "")  # Headers carry them without percent-encoding.
-_HOST_NAME_CODECS = ("idna", "punycode")  # They are not charsets, and take minutes for a megabyte.
+_PLAIN_CHARACTERS = string.punctuation.replace("%", "")  # Sent in headers without percent-encoding.
+_HOST_NAME_CODECS = ("idna", "punycode")  # Not real charsets, and they take minutes per megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
 _ACCEPTED = 202
-_UNAVAILABLE = (502, 503)  # What a proxy answers while the application behind it is down.
+_UNAVAILABLE = (502, 503)  # Returned by a proxy while the application behind it is down.
 _BAD_REQUEST = (400, 422)  # The same request would fail again.
-# A machine that loses its power closes no connection. These options end a call to it after a minute.
+# A machine that loses power does not close its connections. These options fail a call to it after a minute.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
 
 
 class CallResult(Struct, frozen=True):
-    """How a call has ended.
+    """The result of an HTTP call.
 
     Attributes:
-        result: JSON; empty if there is none.
-        error: None for a success.
-        warning: What is wrong with the body of a good answer.
-        retry_after_s: The wait that the service has asked for.
-        is_sent: False if the service has certainly not got the request.
-        has_answered: Whether the whole answer has arrived, with any status.
-        is_unavailable: Whether the cause is the service or the way to it, and not this request.
-        status: The HTTP status of a failed answer; otherwise 0.
+        result: JSON, or empty if there is none.
+        error: None on success.
+        warning: A problem with the body of a successful response.
+        retry_after_s: The delay that the service requested.
+        is_sent: False if the service definitely did not receive the request.
+        has_responded: Whether a complete response arrived, with any status.
+        is_unavailable: Whether the cause is the service or the network, rather than this request.
+        status: The HTTP status of an unsuccessful response, otherwise 0.
     """
 
     result: bytes = b""
@@ -105,26 +105,26 @@ class _FaultAnswer(Struct):
 
 
 class _RunningCall(Struct):
-    """One call under way."""
+    """A call in progress."""
 
     task: asyncio.Task[CallResult]
-    is_by_type: bool  # The URL comes from this worker's settings, so another worker has another service.
+    is_by_type: bool  # The URL comes from this worker's settings, so another worker may use a different instance.
     started_utc: float
     timer: asyncio.TimerHandle  # reports the call as started
     is_in_grace: bool = False  # The call was asked to stop.
 
 
 class HttpCalls(Protocol):
-    """Makes calls: in this process (DirectCalls), or as another user (http_processes.py)."""
+    """Makes HTTP calls, either in this process (DirectCalls) or as another user (http_processes.py)."""
 
     async def open(self) -> None:
-        """Get ready."""
+        """Prepare to make calls."""
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make the call of an attempt."""
+        """Make an attempt's call."""
 
     async def close(self) -> None:
-        """Close all connections, after all calls have ended."""
+        """Close all connections. Call this after all calls have finished."""
 
 
 class DirectCalls:
@@ -135,18 +135,18 @@ class DirectCalls:
 
     async def open(self) -> None:
         self._session = aiohttp.ClientSession(
-            # Each call has its own connection. A server may close an idle connection just when it is used again, and
-            # then nobody knows whether the request has arrived.
+            # Use one connection per call. A server may close an idle connection just as it is reused, and it would then
+            # be unknown whether the request arrived.
             connector=aiohttp.TCPConnector(limit=0, force_close=True, socket_factory=_socket_with_keepalive),
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
             trust_env=False,
-            auto_decompress=False,  # aiohttp does not notice a stream that is cut off.
+            auto_decompress=False,  # aiohttp does not detect a truncated stream.
             max_field_size=HEADER_BYTES_MAX,
             # A result is at most 1 MiB, and the size of a compressed response is not known in advance.
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
-        # Otherwise aiohttp sends GET, PUT and DELETE again when the connection breaks. It has no public switch.
+        # Otherwise aiohttp resends GET, PUT and DELETE when the connection breaks. There is no public option for this.
         self._session._retry_connection = False
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
@@ -159,7 +159,7 @@ class DirectCalls:
 
 
 class HttpRunner:
-    """Runs HTTP calls; see `TaskRunner`. The worker's slots limit how many run at once."""
+    """Runs HTTP calls; see `TaskRunner`. The worker's slots limit how many run concurrently."""
 
     def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
         self._on_progress = on_progress
@@ -168,11 +168,9 @@ class HttpRunner:
         self._running: dict[AttemptKey, _RunningCall] = {}
 
     async def open(self) -> None:
-        """Get ready to run."""
         await self._calls.open()
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts."""
         loop = asyncio.get_running_loop()
         started_utc = time.time()
         for begin in begins:
@@ -183,21 +181,22 @@ class HttpRunner:
             task.add_done_callback(partial(self._on_call_done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Keep waiting for the answer. HTTP cannot ask a service to stop, and most services continue when the
-        connection closes. So the call keeps its slot and its limits during the grace period.
+        """Start the grace period, but keep waiting for the response.
 
-        The wait has a bound, because a service that hangs would otherwise hold its slots for ever.
+        HTTP cannot ask a service to stop, and most services continue when the connection closes, so the call keeps its
+        slot and limits during the grace period. The wait is bounded, because a hung service would otherwise hold its
+        slots forever.
         """
         if (running := self._running.get(key)) is not None:
             running.is_in_grace = True
 
     def kill(self, key: AttemptKey) -> None:
-        """Close the connection of the call."""
+        """Close the call's connection."""
         if (running := self._running.get(key)) is not None:
             running.task.cancel()
 
     async def close(self) -> None:
-        """Cancel the running calls, report their ends, and close all connections."""
+        """Cancel the running calls, report their outcomes, and close all connections."""
         for key in self._running:
             self.kill(key)
         while self._running:
@@ -206,7 +205,7 @@ class HttpRunner:
         await self._calls.close()
 
     def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
-        """Report the end of an attempt whose call has returned, has raised or was cancelled."""
+        """Report the outcome of an attempt whose call returned, raised or was canceled."""
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
@@ -229,15 +228,15 @@ class HttpRunner:
 
 
 def unexpected_failure(error: BaseException) -> CallResult:
-    """The result of a call that has raised this exception."""
+    """Build the result of a call that raised an unexpected exception."""
     return CallResult(error=error_info(type(error).__name__, str(error)))
 
 
 def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
-    """The outcome of the attempt that made this call.
+    """Map a call's result to its attempt's outcome.
 
-    `is_by_type` means that the task names a service whose URL is in this worker's settings. If such a service is down,
-    another worker's may be up, so the outcome is one that uses no retry: UNAVAILABLE or RETURNED.
+    `is_named_service` means that the URL comes from this worker's settings. If such a service is down, another worker's
+    may be up, so the outcome is one that uses no retry: UNAVAILABLE or RETURNED.
     """
     if call.error is None:
         return Outcome.OK
@@ -251,7 +250,7 @@ def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
 
 
 def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
-    """Create a socket with TCP keepalive for an item of `socket.getaddrinfo`, so that a dead peer is noticed."""
+    """Create a socket with TCP keepalive for a `socket.getaddrinfo` entry, so that a dead peer is detected."""
     made = socket.socket(*address[:3])
     made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE:
@@ -260,8 +259,8 @@ def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
 
 
 async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> CallResult:
-    """Send the request of an attempt, and follow permitted redirects. A failure is returned, not raised."""
-    assert spec.http is not None, key  # A scheduler has checked the task.
+    """Send an attempt's request, following permitted redirects. Failures are returned, not raised."""
+    assert spec.http is not None, key  # A scheduler has validated the task.
     call = spec.http
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
     call_text = f"{call.method} {public_url(call.url)}"
@@ -294,10 +293,10 @@ def _with_warning(result: CallResult, warning: str) -> CallResult:
 
 
 def _cause_of(error: Exception) -> str:
-    """The text of an error. Some errors of aiohttp have the whole URL in theirs, which may contain a secret."""
+    """Describe an error without its URL, which some aiohttp messages include and which may contain a secret."""
     if isinstance(error, aiohttp.ConnectionTimeoutError):
         return f"no connection within {CONNECT_S_MAX:.0f} s"
-    if isinstance(error, aiohttp.ServerDisconnectedError):  # Its text may list the headers that have arrived.
+    if isinstance(error, aiohttp.ServerDisconnectedError):  # Its message may list the headers received so far.
         return "the service closed the connection without a complete answer"
     if isinstance(error, aiohttp.ClientResponseError):
         return f"the answer cannot be read as HTTP: {error.message}"
@@ -317,7 +316,7 @@ def _url_as_given(url: str) -> URL:
 
 
 def _headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str]:
-    """The headers of a request: the task's own with secrets filled in, defaults, and the context of the call."""
+    """Build the request headers: the task's own with secrets substituted, defaults, and the call's context."""
     headers = CIMultiDict(call.headers)
     secrets = spec.secrets
     if secrets:
@@ -347,7 +346,7 @@ def _percent_encoded(text: str) -> str:
 
 
 def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
-    """The URL to follow. None without a redirect, or if it would change the request or the origin."""
+    """Return the redirect URL to follow, or None if there is none or it would change the request or origin."""
     keeps_request = response.status in (307, 308) or (
         response.status in (301, 302, 303) and call.method.upper() == "GET"
     )
@@ -364,9 +363,9 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
 
 
 async def _success(response: aiohttp.ClientResponse) -> CallResult:
-    """Read the body of a response with an expected status, and make it the result.
+    """Read the body of a response with an expected status, and convert it to the result.
 
-    The service has done its work, so a body that cannot be kept is only a warning.
+    The service has done its work, so a body that cannot be stored only causes a warning.
     """
     protocol = response.connection.protocol if response.connection else None  # aiohttp drops it after the body.
     body = await _read(response, RESULT_BYTES_MAX + 1)
@@ -374,7 +373,7 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
     while response.content.total_bytes < DISCARDED_BYTES_MAX and await _next_part(response):
         pass
     if protocol is not None and _ends_with_connection(response):
-        # aiohttp takes such a body for complete even if the connection was reset, or the service's machine has died.
+        # aiohttp treats such a body as complete even if the connection was reset or the service's machine died.
         error = protocol.exception()
         if isinstance(error, OSError):
             raise error
@@ -389,20 +388,20 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
 
 
 def _ends_with_connection(response: aiohttp.ClientResponse) -> bool:
-    """Whether only the end of the connection marks the end of the body, as is usual in HTTP/1.0."""
+    """Whether the body is delimited only by the connection closing, as is common in HTTP/1.0."""
     return "Content-Length" not in response.headers and "Transfer-Encoding" not in response.headers
 
 
 def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
-    """The body, decompressed if the server compressed it although it was asked not to. Raises zlib.error.
+    """Decompress the body if the server compressed it despite being asked not to. Raises zlib.error.
 
-    Decompression stops at RESULT_BYTES_MAX + 1 bytes, which is enough to see that the body is too large.
+    Decompression stops at RESULT_BYTES_MAX + 1 bytes, which is enough to detect an oversized body.
     """
     encoding = response.headers.get("Content-Encoding", "").lower()
     is_compressed = any(name in encoding for name in _COMPRESSIONS)
     if not body or not is_compressed:
         return body
-    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # with the header of gzip or of zlib
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accept a gzip or zlib header
     plain = stream.decompress(body, RESULT_BYTES_MAX + 1)
     if len(plain) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
         raise zlib.error("not one whole stream")
@@ -414,13 +413,13 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
 
     Returns the result and a warning for the user. Both can be empty.
     """
-    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()  # the byte order mark of UTF-8
+    stripped = body.removeprefix(b"\xef\xbb\xbf").strip()  # UTF-8 byte order mark
     if not stripped:
         return b"", ""
     claims_json = response.content_type == "application/json" or response.content_type.endswith("+json")
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         value = msgspec.json.decode(stripped)
-        # Text such as the version 1.10 or the hash 12345e67 would change as a number.
+        # Text such as the version 1.10 or the hash 12345e67 would be altered if parsed as a number.
         if claims_json or not isinstance(value, float) or repr(value).encode() == stripped:
             return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
     try:
@@ -432,13 +431,13 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
 
 
 def _charset(response: aiohttp.ClientResponse) -> str:
-    """The codec for the text of a response: its stated charset, or UTF-8. Raises LookupError if it is unknown."""
+    """Return the codec for a response's declared charset, or UTF-8. Raises LookupError if it is unknown."""
     charset = codecs.lookup(response.charset or "utf-8").name
     return "utf-8" if charset in _HOST_NAME_CODECS else charset
 
 
 async def _failure(call_text: str, response: aiohttp.ClientResponse) -> CallResult:
-    """The result for a response with an unexpected status. `call_text` describes the call."""
+    """Build the result for a response with an unexpected status. `call_text` describes the call."""
     return CallResult(
         error=await _error(call_text, response),
         retry_after_s=_wanted_wait_s(response),
@@ -449,7 +448,7 @@ async def _failure(call_text: str, response: aiohttp.ClientResponse) -> CallResu
 
 
 async def _error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
-    """Describe a failed response: with the service's own JSON error, or else with its status and an excerpt."""
+    """Describe a failed response using the service's JSON error, or else its status and an excerpt of the body."""
     try:
         body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
     except (aiohttp.ClientError, OSError, zlib.error):
@@ -461,10 +460,10 @@ async def _error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
         return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
     message = f"{call_text}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
-        # The body of a redirect repeats the location, and that often repeats the query of the request.
+        # A redirect's body repeats the location, which often repeats the request's query.
         return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
     if response.status in _UNAVAILABLE and body.lstrip().lower().startswith((b"<html", b"<!doctype")):
-        return error_info("HttpStatus", message)  # The page of a proxy only repeats the status.
+        return error_info("HttpStatus", message)  # A proxy's error page only repeats the status.
     try:
         excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
     except (UnicodeError, LookupError):
@@ -480,7 +479,7 @@ def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:
 
 
 async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    """The body, or its first `bytes_max` bytes: the rest is never read."""
+    """Read up to `bytes_max` bytes of the body. The rest is never read."""
     body = bytearray()
     while part := await _next_part(response):
         body += part
@@ -490,17 +489,17 @@ async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
 
 
 async def _next_part(response: aiohttp.ClientResponse) -> bytes:
-    """Wait for the next bytes of the body. They are empty at its end.
+    """Wait for the next chunk of the body. Returns b"" at the end.
 
-    After a malformed chunk, aiohttp closes the connection without waking the reader, which would wait for ever. Only a
-    new read notices the closed connection, so the read is restarted regularly.
+    After a malformed chunk, aiohttp closes the connection without waking the reader, which would wait forever. Only a
+    new read notices the closed connection, so the read is restarted periodically.
     """
     while True:
         try:
             async with asyncio.timeout(CONNECTION_CHECK_S) as timeout:
                 return await response.content.readany()
         except TimeoutError:
-            if not timeout.expired():  # It comes from the connection, and each further read would raise it at once.
+            if not timeout.expired():  # It came from the connection, and every further read would raise it immediately.
                 raise
         except RuntimeError as error:  # aiohttp's error for a read from a closed connection
             raise aiohttp.ClientPayloadError("the body of the answer cannot be read as HTTP") from error

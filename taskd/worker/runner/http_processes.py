@@ -1,7 +1,7 @@
-"""Makes HTTP calls in processes of the task user, on workers where that is not the daemon's user.
+"""Makes HTTP calls in processes that run as the task user, on workers where that differs from the daemon's user.
 
-The kernel and local services decide by the user of a connection what it may do, so the daemon must not connect for a
-task. Each pair of owner and origin has one process (http_program.py), which makes any number of calls at once.
+The kernel and local services authorize a connection by its user, so the daemon must not connect on behalf of a task.
+Each (owner, origin) pair gets one process (http_program.py), which makes any number of concurrent calls.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from taskd.worker.supervisor.machine_check import error_type
 from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 
 IDLE_S = 60.0
-IDLE_PROCESSES_MAX = 4  # Each process takes about 40 MB. The number of busy processes is limited by the worker's slots.
+IDLE_PROCESSES_MAX = 4  # Each process uses about 40 MB. The worker's slots limit the number of busy processes.
 CLOSE_S_MAX = 5.0
-UNSENT_BYTES_MAX = 64 << 20  # Requests that a process has not read must not pile up after their calls have ended.
-PRINTED_BYTES_MAX = 4096  # How much of the output of a dead process is shown.
-# These variables name the certificate authorities that the operator has chosen for the daemon.
+UNSENT_BYTES_MAX = 64 << 20  # Unread requests must not pile up after their calls have finished.
+PRINTED_BYTES_MAX = 4096  # How much of a dead process's output is shown.
+# These variables specify the certificate authorities that the operator configured for the daemon.
 TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -38,7 +38,7 @@ _decode = msgspec.msgpack.Decoder(CallEnded).decode
 
 
 class CallsAsTaskUser:
-    """The processes of one worker; see `HttpCalls` in http.py."""
+    """Manages a worker's HTTP call processes; see `HttpCalls` in http.py."""
 
     def __init__(self, context: WorkerContext, supervisor: SupervisorClient) -> None:
         self._context = context
@@ -47,12 +47,12 @@ class CallsAsTaskUser:
         self._started_count = 0
 
     async def open(self) -> None:
-        """Nothing is started before it is needed."""
+        """No-op: processes are started on demand."""
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make the call of an attempt in the process for its owner and origin."""
-        # The URL of a service may contain a password. Without an origin, the process runs as the user of handlers, so
-        # that the owner's commands cannot read its memory.
+        """Make an attempt's call in the process for its owner and origin."""
+        # A service's URL may contain a password. Without an origin, the process runs as the handler user, so the
+        # owner's commands cannot read its memory.
         origin = spec.origin if spec.type == "http" else ""
         try:
             process = self._process_for(spec.owner, origin)
@@ -63,7 +63,7 @@ class CallsAsTaskUser:
         return await process.call(key, spec)
 
     async def close(self) -> None:
-        """End all processes."""
+        """Stop all processes."""
         for process in self._processes:
             process.stop()
         if self._processes:
@@ -72,7 +72,7 @@ class CallsAsTaskUser:
     def _process_for(self, owner: str, origin: str) -> HttpProcess:
         """Find or start the process for this owner and origin. Raises OSError.
 
-        Before a start, all idle processes except the newest IDLE_PROCESSES_MAX are stopped, to save memory.
+        Before starting one, all idle processes except the newest IDLE_PROCESSES_MAX are stopped, to save memory.
         """
         usable = [process for process in self._processes if process.is_usable]
         for process in usable:
@@ -89,7 +89,7 @@ class CallsAsTaskUser:
 
 
 class HttpProcess:
-    """One process and its calls. Its answers are not trusted, because it runs as the same user as other tasks."""
+    """One process and its calls. Its responses are untrusted, because it runs as the same user as other tasks."""
 
     def __init__(
         self, supervisor: SupervisorClient, name: str, owner: str, origin: str, on_exit: Callable[[HttpProcess], None]
@@ -121,7 +121,7 @@ class HttpProcess:
         return not self._calls
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Send a call to the process, and wait for its result. A cancellation is passed on to the process."""
+        """Send a call to the process and wait for its result. Cancellation is propagated to the process."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._last_number += 1
@@ -132,7 +132,7 @@ class HttpProcess:
             return await self._calls[number]
         except asyncio.CancelledError:
             if self._requests.unsent_bytes > UNSENT_BYTES_MAX:
-                # The process does not read its requests. Another task of its user may have suspended it.
+                # The process is not reading its requests. Another task of the same user may have suspended it.
                 self.stop()
             elif self.is_usable:
                 self._requests.send(_encode(CancelCall(number)))
@@ -148,10 +148,10 @@ class HttpProcess:
         self._process.kill()
 
     def _progress_if_read_is_due(self) -> int | None:
-        """For the HangDetector: the number of answers so far while a request is unread, otherwise None.
+        """Return the response count while a request is unread, otherwise None. Feeds HangDetector.
 
-        A healthy process reads requests at once, even during other calls. Before its first answer it may still be
-        starting, so it is not watched.
+        A healthy process reads requests immediately, even during other calls. Before its first response it may still be
+        starting, so it is not monitored.
         """
         return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
 
@@ -170,10 +170,10 @@ class HttpProcess:
             call.set_result(ended.result)
 
     def on_began(self, began: ProcessBegan) -> None:
-        """Ignore the start of the process: requests wait in its socket until it reads them."""
+        """No-op: requests wait in the process's socket until it reads them."""
 
     def on_ended(self, ended: ProcessEnded) -> None:
-        """Read the last answers of the process, and fail the remaining calls with the reason for its exit."""
+        """Read the process's last responses, and fail the remaining calls with the reason for its exit."""
         self._process.read_rest()
         self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
         printed = os.pread(self._process.stderr, PRINTED_BYTES_MAX, 0).decode(errors="replace")
@@ -181,7 +181,7 @@ class HttpProcess:
         self.on_lost(ended.name, decode_report(ended.report).error or died)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """Clean up after the process is gone, and fail its unanswered calls with `error`."""
+        """Clean up after the process is gone, and fail its pending calls with `error`."""
         self.is_usable = False
         if self._idle_timer is not None:
             self._idle_timer.cancel()

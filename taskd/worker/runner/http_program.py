@@ -1,6 +1,6 @@
-"""The process that makes the HTTP calls of one owner as the task user, and its messages.
+"""The process that makes one owner's HTTP calls as the task user, and its messages.
 
-It reads requests from a socket, answers through a pipe, and exits when the worker closes the socket.
+It reads requests from a socket, responds through a pipe, and exits when the worker closes the socket.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ REQUESTS_FD = 4
 
 
 class StartCall(Struct, frozen=True, tag=True):
-    """Make the call of an attempt. The answer has the same number."""
+    """Requests an attempt's call. The response carries the same number."""
 
     number: int
     key: AttemptKey
@@ -32,13 +32,13 @@ class StartCall(Struct, frozen=True, tag=True):
 
 
 class CancelCall(Struct, frozen=True, tag=True):
-    """Close the connection of a call. The process does not answer this message."""
+    """Closes a call's connection. There is no response to this message."""
 
     number: int
 
 
 class CallEnded(Struct, frozen=True):
-    """The answer to StartCall."""
+    """The response to StartCall."""
 
     number: int
     result: CallResult
@@ -48,7 +48,6 @@ _decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
 
 
 def main(_arguments: list[str]) -> None:
-    """Run the program."""
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from our memory.
     event_loop.run(_serve(socket.socket(fileno=REQUESTS_FD)))
 
@@ -62,7 +61,7 @@ async def _serve(worker: socket.socket) -> None:
     async def call_and_answer(start: StartCall) -> None:
         try:
             ended = CallEnded(start.number, await calls.call(start.key, start.spec))
-        except Exception as error:  # The exception becomes the error of the task.
+        except Exception as error:  # The exception becomes the task's error.
             ended = CallEnded(start.number, unexpected_failure(error))
         running.pop(start.number, None)
         write_all(ANSWERS_FD, framed(msgspec.msgpack.encode(ended)))

@@ -1,4 +1,4 @@
-"""Turns a `notify` task into a command. So it runs as the same user as its owner's commands, and has no more rights."""
+"""Converts a `notify` task into a command, so that it runs with the same privileges as its owner's commands."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from taskd.worker.runner.http_processes import TRUST_VARIABLES
 
 
 def as_command(begin: Begin) -> Begin:
-    """The attempt with the command line of taskd/integrations/notify/main.py.
+    """Rewrite a launch request to run taskd/integrations/notify/main.py.
 
-    The address is passed on standard input, because other processes can read arguments and variables.
+    The address is passed on stdin, because other processes can read arguments and environment variables.
     """
     spec = begin.spec
     variables = {name: os.environ[name] for name in TRUST_VARIABLES if name in os.environ}
     if authorities := variables.get("SSL_CERT_FILE") or variables.get("SSL_CERT_DIR"):
         variables["REQUESTS_CA_BUNDLE"] = authorities
-    variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
+    variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into this user's home directory.
     variables["NETRC"] = os.devnull  # Otherwise `requests` would send the passwords in ~/.netrc.
     job = {"notification": spec.notify, "subject": msgspec.Raw(spec.params)}
     argv = tuple(subprograms.command("notify"))

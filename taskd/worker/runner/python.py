@@ -1,8 +1,8 @@
-"""Runs tasks of the type `python`: calls of functions that a `taskd.Executor` sends. Processes are reused.
+"""Runs `python` tasks, the function calls submitted by a `taskd.Executor`, in reusable processes.
 
-A process serves one Executor, and has one owner, interpreter, environment and archive of modules. It makes the calls of
-one task at a time, and never has another user's modules or secrets in memory. There is at most one process per slot.
-The processes run python_program.py. The worker itself unpickles nothing.
+Each process is tied to one Executor, owner, interpreter, environment and module archive. It runs one task at a time and
+never has another user's modules or secrets in memory. There is at most one process per slot. The processes run
+python_program.py; the worker itself never unpickles anything.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ START = 'exec(compile(open(5).read(), "taskd", "exec"), {"__name__": "taskd"})'
 IDLE_S = 60.0
 # Idle time after which a process with reserved memory or GPUs exits. Other tasks may already need these resources.
 RESERVED_IDLE_S = 5.0
-LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
+LEAVE_S_MAX = 5.0  # Time allowed for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
-# The most stderr that a task sends to the client. In base64, this and 256 KiB of outcomes fit into one result.
-# The shim keeps at least as much: half of CALL_OUTPUT_BYTES_MAX.
+# Limit on the stderr that a task sends to the client. In base64, this plus 256 KiB of outcomes fits in one result. The
+# shim retains at least this much: half of CALL_OUTPUT_BYTES_MAX.
 STDERR_BYTES_MAX = 512 << 10
 UNREADABLE_ANSWER = ErrorInfo(
     "UnreadableAnswer", "the function has written to descriptor 3, through which its process answers the worker"
@@ -66,16 +66,16 @@ UNREADABLE_ANSWER = ErrorInfo(
 
 
 class Params(Struct, frozen=True):
-    """The params of a task that the worker reads. Only the Python process reads the other params."""
+    """The task params that the worker needs. The rest are read only by the Python process."""
 
     python: str = ""  # "3.11", or a path
     executor: str = ""
     modules: str = ""
-    send: tuple[str, ...] = ()  # the archives among the task's files that are unpacked in the process's directory
+    send: tuple[str, ...] = ()  # the task's archives to unpack in the process's working directory
 
 
 class ProcessKind(Struct, frozen=True, array_like=True):
-    """Two tasks can use the same process if they have the same ProcessKind."""
+    """The reuse key of a process: tasks with equal ProcessKind values can share one."""
 
     owner: str
     origin: str
@@ -83,14 +83,14 @@ class ProcessKind(Struct, frozen=True, array_like=True):
     resources: dict[str, int]
     executor: str
     modules: str
-    stored: tuple[str, ...]  # the archives that the shim gets, in the order of `FilesSpec.needed`
+    stored: tuple[str, ...]  # archives passed to the shim, in `FilesSpec.needed` order
 
 
 class CallsReply(Struct, frozen=True):
-    """The reply of a process after it has made the calls of a task."""
+    """A process's reply after it has run the calls of a task."""
 
     took: float = 0.0
-    calls: str = ""  # The pickled outcomes, for the client. Empty: the process cannot be used again.
+    calls: str = ""  # Pickled outcomes for the client. Empty if the process cannot be reused.
     error: ErrorInfo | None = None
 
 
@@ -100,7 +100,7 @@ _decode_answer = msgspec.json.Decoder(CallsReply).decode
 
 
 class PythonRunner:
-    """The Python processes of one worker; see `TaskRunner`."""
+    """A worker's pool of Python processes. Implements `TaskRunner`."""
 
     def __init__(
         self,
@@ -111,8 +111,8 @@ class PythonRunner:
         processes_max: int,
         path: str,
     ) -> None:
-        """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
-        self.pythons: dict[str, str] = {}  # programs by version
+        """`file_access` is (file socket path, secret for deriving task keys). `path` is the PATH that tasks get."""
+        self.pythons: dict[str, str] = {}  # executables by version
         self.path_disk = NamedPath("a directory in PATH", "this worker offers no Python")
         self._path = path
         self.on_progress = on_progress
@@ -122,25 +122,27 @@ class PythonRunner:
         self._processes_max = processes_max
         self.ends = EndBuffer(on_progress)
         self.processes: list[PythonProcess] = []
-        self._started_count = 0  # how many processes were started
+        self._started_count = 0
 
     async def open(self) -> None:
-        """Find the versions of Python. No process is started before it is needed."""
+        """Discover the installed Python versions. Processes are started on demand."""
 
         def find() -> None:
             self.pythons = find_pythons(self._path)
 
-        with suppress(DiskHangs):  # The search continues in its thread, and sets `pythons` when it ends.
+        with suppress(DiskHangs):  # The search continues in its thread and sets `pythons` when done.
             await self.path_disk.run(find)
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts."""
         for begin in begins:
             self.start_with_files(begin, ())
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are the open files of `spec.files.needed`, and then that of TASKD_INPUTS if the
-        task has one. The caller closes them."""
+        """Start an attempt whose input files are already open.
+
+        `input_fds` holds the descriptors of `spec.files.needed`, followed by that of TASKD_INPUTS if the task has one.
+        The caller closes them.
+        """
         names = begin.spec.files.needed if begin.spec.files is not None else ()
         archives = stored[: len(names)]
         files: list[int] = []
@@ -155,23 +157,23 @@ class PythonRunner:
             process.make(begin, files)
 
     def end_executor(self, executor_id: str) -> None:
-        """End the processes of an Executor that was shut down. They finish the calls that they have."""
+        """Retire the processes of an Executor that was shut down. Calls in progress run to completion."""
         for process in self.processes:
             if process.kind.executor == executor_id and not process.is_leaving:
                 process.leave()
 
     def terminate(self, key: AttemptKey, number: int = signal.SIGTERM) -> None:
-        """End the process of this attempt: a function that runs cannot be ended in another way."""
+        """Signal the process running this attempt, which is the only way to interrupt a running function."""
         for process in self.processes:
             if process.begin is not None and process.begin.key == key:
                 process.signal(number)
 
     def kill(self, key: AttemptKey) -> None:
-        """Kill the process of this attempt, with its descendants."""
+        """Kill the process running this attempt, along with its descendants."""
         self.terminate(key, signal.SIGKILL)
 
     async def close(self) -> None:
-        """Kill all processes, and report the ends of their attempts."""
+        """Kill all processes and report their attempts as finished."""
         for process in self.processes:
             process.signal(signal.SIGKILL)
         if self.processes:
@@ -181,9 +183,9 @@ class PythonRunner:
         self.ends.close()
 
     def _kind_of(self, spec: TaskSpec) -> ProcessKind:
-        """Describe the process that this task needs, so that a matching one can be reused.
+        """Return the reuse key of the process that this task needs.
 
-        Raises msgspec.DecodeError or ValueError if the params are not valid.
+        Raises msgspec.DecodeError or ValueError if the params are invalid.
         """
         params = _decode_params(spec.params)
         files = spec.files or FilesSpec()
@@ -200,10 +202,10 @@ class PythonRunner:
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 
     def _process_for(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
-        """Find an idle process that suits the task, or start one. At the limit, the least recently used one exits.
+        """Return a matching idle process, or start one. If the pool is full, retire the least recently used.
 
-        `files` are the task's open archives by name, and `inputs` has the descriptor of TASKD_INPUTS, if any. Raises
-        OSError, and what `_kind_of` raises.
+        `files` maps the task's archive names to descriptors, and `inputs` holds the descriptor of TASKD_INPUTS, if any.
+        Raises OSError, or msgspec.DecodeError or ValueError for invalid params.
         """
         kind = self._kind_of(spec)
         staying = [process for process in self.processes if not process.is_leaving]
@@ -223,21 +225,21 @@ class PythonRunner:
 
 
 class PythonProcess:
-    """One process, and the attempt whose calls it makes."""
+    """A reusable Python process and the attempt it is currently running."""
 
     def __init__(
         self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
     ) -> None:
-        """Ask the supervisor to start the process. Raises OSError.
+        """Start the process through the supervisor. Raises OSError.
 
-        `spec` is its first task. `stored` are the open files for its shim; the caller closes them.
+        `spec` is its first task. `input_fds` are passed to its shim; the caller closes them.
         """
         self.kind = kind
         self.begin: Begin | None = None
-        self.is_leaving = False  # True: the process gets no more calls.
+        self.is_leaving = False  # If set, the process gets no more calls.
         self._was_signalled = False
         self._has_hung = False
-        self._error: ErrorInfo | None = None  # why the worker has killed the process
+        self._error: ErrorInfo | None = None  # why the worker killed the process
         self._answer_count = 0
         self.started_utc = 0.0  # when the last attempt started
         self._runner = owner
@@ -254,7 +256,7 @@ class PythonProcess:
         self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
 
     def make(self, begin: Begin, files: list[int]) -> None:
-        """Send an attempt to the process, which makes its calls. This method takes ownership of the open `files`."""
+        """Send an attempt to the process. Takes ownership of the descriptors in `files`."""
         self.begin = begin
         self.started_utc = time.time()
         started = AttemptStarted(begin.key, self.started_utc)
@@ -271,7 +273,7 @@ class PythonProcess:
         self._requests.send(_encode_json(task), files)
 
     def signal(self, number: int) -> None:
-        """End the process with TERM or KILL."""
+        """Stop the process with SIGTERM or SIGKILL."""
         self.is_leaving = True
         self._was_signalled = True
         if number == signal.SIGKILL:
@@ -280,23 +282,23 @@ class PythonProcess:
             self._process.terminate()
 
     def leave(self) -> None:
-        """Let the process exit as soon as it is idle."""
+        """Make the process exit as soon as it is idle."""
         self.is_leaving = True
         if self.begin is None:
             self._requests.end_sending()
             self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
 
     def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
-        """Replace the one timer of this process: for reporting a start, for idleness, or for a slow exit."""
+        """Replace the process's single timer, shared by the start notification, idle timeout and exit timeout."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, call)
 
     def _progress_if_read_is_due(self) -> int | None:
-        """For the HangDetector: the number of answers so far while a task is unread, otherwise None.
+        """HangDetector callback: return the reply count while a sent task is unread, otherwise None.
 
-        The process is not watched before its first answer, or once it has read its task, because both its setup and its
-        calls may take any time.
+        The process is not monitored before its first reply or after it has read its task, because both setup and calls
+        can take arbitrarily long.
         """
         is_due = self._answer_count > 0 and self.begin is not None and self._requests.is_unread
         return self._answer_count if is_due else None
@@ -313,10 +315,9 @@ class PythonProcess:
     # -- Messages from the process -------------------------------------------------------------------------------------
 
     def _on_answer(self, frame: bytes) -> None:
-        """End the current attempt with the answer of the process. Then let the process wait for another, or exit.
+        """Finish the current attempt with the process's reply, then let the process idle or exit.
 
-        The process sends exactly one answer for each task, after it has read that task. Any other frame was written by
-        the user's code.
+        The process sends exactly one reply per task, after reading that task. Any other frame was written by user code.
         """
         if self.begin is None or self._requests.is_unread:
             self._on_unreadable()
@@ -324,7 +325,7 @@ class PythonProcess:
         answer = _decode_answer(frame)
         self._answer_count += 1
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
-        if self._was_signalled:  # The function has handled the signal, and its work is not complete.
+        if self._was_signalled:  # The function caught the signal, so its work is incomplete.
             self._finish(Outcome.PREEMPTED, Report())
         else:
             self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(error=error), answer)
@@ -334,15 +335,15 @@ class PythonProcess:
             self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.leave)
 
     def _on_unreadable(self) -> None:
-        """Kill the process, because the user's code has written into its pipe for answers."""
+        """Kill the process because user code wrote to its reply pipe."""
         self._error = UNREADABLE_ANSWER
         self._answers.close()
         self.signal(signal.SIGKILL)
 
     def _finish(self, outcome: Outcome, report: Report, answer: CallsReply | None = None) -> None:
-        """Report the end of the current attempt, with its output.
+        """Report the current attempt as finished, with its output.
 
-        The outcomes in `answer` become the task's result, together with the stderr that the client prints.
+        The outcomes in `reply` become the task's result, together with the stderr for the client to print.
         """
         assert self.begin is not None
         key = self.begin.key
@@ -360,12 +361,12 @@ class PythonProcess:
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """Report the progress of the process's setup as the progress of its first attempt."""
+        """Report the process's setup progress as progress of its first attempt."""
         if self.begin is not None and began.progress is not None:
             self._runner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
-        """Handle the exit of the process. An attempt that it has not answered fails, even after exit code 0."""
+        """Handle process exit. An attempt still awaiting a reply fails, even if the exit code is 0."""
         self._process.read_rest()
         outcome = Outcome(end.outcome)
         report = decode_report(end.report)
@@ -376,14 +377,14 @@ class PythonProcess:
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """Give up the process, and end its attempt as lost."""
+        """Abandon the process and report its attempt as lost."""
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
-        """End the attempt that the process still had, if any, and release the resources of the process."""
+        """Finish the current attempt, if any, and release the process's resources."""
         self._hang_detector.close()
         if self.begin is not None and self._has_hung and self._requests.is_unread:
-            self._finish(Outcome.PREEMPTED, Report())  # The task runs again, and uses none of its retries.
+            self._finish(Outcome.PREEMPTED, Report())  # Reruns the task without consuming a retry.
         elif self.begin is not None:
             self._finish(outcome, report)
         if self._timer is not None:

@@ -1,11 +1,12 @@
-"""The program that runs tasks of the type `python` (see python.py). It runs in the user's interpreter, so it is one
-file for Python 3.9 and later that needs only the standard library.
+"""The program that runs `python` tasks (see python.py).
 
-The worker sends a frame of a four-byte length and JSON for each task, and gets one back. The open files of the task
-come with the frame. Functions, arguments and values are pickles, which only this process and the client read. The
-client's side is taskd/client/futures/task_codec.py.
+It runs in the user's interpreter, so it must be a single file that works on Python 3.9+ with only the standard library.
 
-A *snapshot* is a pickle of global variables of the client's main program. It is loaded into `__main__` here.
+For each task, the worker sends one frame (a four-byte length followed by JSON) with the task's file descriptors
+attached, and receives one frame in reply. Functions, arguments and return values are pickles, read only by this process
+and the client. The client side is in taskd/client/futures/task_codec.py.
+
+In this module, a snapshot is a pickle of the globals of the client's main program, which is loaded into `__main__`.
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ from typing import Any
 
 ANSWERS_FD = 3  # a pipe
 REQUESTS_FD = 4  # a socket
-INLINE_BYTES_MAX = 192 << 10  # Size limit for the outcomes of a task that are sent inline. As base64 they take 256 KiB.
+INLINE_BYTES_MAX = 192 << 10  # Limit for outcomes sent inline. In base64 they take 256 KiB.
 SOURCE_BYTES_MAX = 1 << 30
 CHARS_MAX = 16 << 10
 FILES_MAX = 64
-WARNINGS_MAX = 20  # Distinct warnings that are recorded for one call.
-BUSY = (429, 503, 507)  # After these HTTP statuses, the same request can succeed later.
+WARNINGS_MAX = 20  # Distinct warnings recorded per call.
+BUSY = (429, 503, 507)
 RETRY_S = 1.0
 ROOTS_MEMBER = "roots.json"
-MAIN = vars(sys.modules["__main__"])  # The global variables of the client's main program.
-# The audit events that change a directory, and which of their arguments is the path.
+MAIN = vars(sys.modules["__main__"])  # Receives the globals of the client's main program.
+# Audit events that modify a directory, mapped to the position of their path argument.
 CHANGING_EVENTS = {"os.mkdir": 0, "os.remove": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1, "sqlite3.connect": 0}
 LOST_FILES_WARNING = (
     "taskd: a call has written files into its private working directory on a worker, where they will be deleted. "
@@ -55,23 +56,23 @@ class InitializerFailed(Exception):
 
 
 class Process:
-    """Makes the calls of one Executor."""
+    """Runs the calls of one Executor."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._is_started = False
         self._warnings = WarningRecorder()
-        self._copy_of_modules = ""  # the directory with the copy of the client's modules
+        self._copy_of_modules = ""  # holds the extracted copy of the client's modules
         self._initial_variables: dict[str, Any] = {}
-        self._loaded_snapshot: object = None  # the snapshot that was loaded last
-        self._variable_names: set[str] = set()  # the names of the variables in that snapshot
-        self._imports: dict[tuple[str, str], Any] = {}  # objects that the main program has imported, by module and name
+        self._loaded_snapshot: object = None  # the most recently loaded snapshot
+        self._variable_names: set[str] = set()  # variables defined by that snapshot
+        self._imports: dict[tuple[str, str], Any] = {}  # objects imported by the main program, by (module, name)
         self._fixed_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
-        self._private_directory = ""  # The working directory, unless it is the user's.
-        self._expected_files: set[str] = set()  # the files that are expected in the private directory
+        self._private_directory = ""  # The working directory, or "" if that is the user's directory.
+        self._expected_files: set[str] = set()  # names expected in the scratch directory
 
     def answer(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
-        """Make the calls of a task. Returns how long they took, how they ended, and the first error."""
+        """Run a task's calls. Return a reply with their duration, their outcomes and the first error."""
         params = task["params"]
         os.environ.update(task["variables"])
         answer: dict[str, Any] = {}
@@ -85,7 +86,7 @@ class Process:
             began_at = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
             answer["took"] = time.perf_counter() - began_at
-            outcomes[-1][1].extend(self._lost_files_warnings())  # They join the warnings of the last call.
+            outcomes[-1][1].extend(self._lost_files_warnings())  # Attach to the last call's warnings.
             answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, protocol=5), *task["store"])
             failure = next((ending for ending, _ in outcomes if not isinstance(ending, bytes)), None)
         except BaseException as error:
@@ -96,9 +97,9 @@ class Process:
         return answer
 
     def _start(self, params: dict[str, Any], work: dict[str, Any], files: ReceivedFiles) -> None:
-        """Set up the process for its first task: check Python's version, add the modules, and run the initializer."""
+        """Set up for the first task: check the Python version, make modules importable, and run the initializer."""
         version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-        if (wanted := params.get("version") or version) != version:  # Python would crash, or compute something else.
+        if (wanted := params.get("version") or version) != version:  # A mismatch could crash or miscompute.
             raise ValueError(
                 f"functions from a notebook with Python {wanted} cannot run with {sys.executable} on "
                 f"{socket.gethostname()}, which is Python {version}: put them into a module, or use the same version"
@@ -112,7 +113,7 @@ class Process:
         if "initial_variables" in work:
             self._initial_variables = self._load_variables(work["initial_variables"], files)
         if "initializer" in work:
-            # Load the variables first. Loaded later, they would undo the initializer's changes to modules.
+            # Load the variables first; loading them later would undo the initializer's changes to modules.
             self._update_variables(work, files)
             self._fixed_imports = set(self._imports)
             initializer, arguments = files.load(work["initializer"])
@@ -133,7 +134,7 @@ class Process:
         self._loaded_snapshot = work["variables"]
 
     def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
-        """Put a snapshot into `__main__`, and return its variables."""
+        """Load a snapshot into `__main__` and return its variables."""
         data, buffers = files.parts(snapshot)
         unpickler = SnapshotUnpickler(io.BytesIO(data) if isinstance(data, bytes) else data, buffers=buffers)
         unpickler.find_existing = self._find_existing
@@ -144,10 +145,10 @@ class Process:
         return loaded
 
     def _find_existing(self, reference: Any) -> Any:
-        """Resolve a reference in a snapshot to an object that already exists in this process.
+        """Resolve a snapshot's persistent reference to an object that already exists in this process.
 
-        A string names a variable that was loaded for the initializer. A tuple names an attribute of a module, which is
-        updated from the client's copy, unless the initializer may have changed it.
+        A string refers to a variable loaded for the initializer. A tuple refers to a module attribute, which is updated
+        from the client's copy unless the initializer may have changed it.
         """
         if isinstance(reference, str):
             return self._initial_variables[reference]
@@ -157,10 +158,10 @@ class Process:
         return self._imports[module, name]
 
     def _call(self, function: tuple[Any, ...], arguments: tuple[Any, ...], files: ReceivedFiles) -> tuple[Any, Any]:
-        """Make one call. Returns its pickled value or the description of its error, and its warnings.
+        """Run one call. Return (pickled value or serialized error, warnings).
 
-        Each call loads the function again, because it may hold data, as `partial` does. The value is pickled at once,
-        because the next call may change it.
+        The function is reloaded for each call because it may hold state, as a `partial` does. The value is pickled
+        immediately because the next call may mutate it.
         """
         ending: Any
         try:
@@ -177,9 +178,10 @@ class Process:
         return ending, self._warnings.end()
 
     def _lost_files_warnings(self) -> list[tuple[Any, ...]]:
-        """A warning if calls have created files in the private directory, which will be deleted. Otherwise empty.
+        """Return a warning if calls created files in the scratch directory, which will be deleted.
 
-        The list has the same form as that of `WarningRecorder.end`.
+        The list has the same format as the result of `WarningRecorder.stop`, and is empty if there is nothing to
+        report.
         """
         with contextlib.suppress(OSError):
             if self._private_directory and not self._expected_files.issuperset(os.listdir(self._private_directory)):
@@ -188,18 +190,18 @@ class Process:
         return []
 
     def _describe(self, error: BaseException) -> tuple[Any, ...]:
-        """An exception as a pickle (empty if it cannot be pickled), and its type, message and traceback."""
+        """Return (pickle, type name, message, traceback) for an exception. The pickle is empty if pickling fails."""
         _add_advice(error, self._copy_of_modules)
         frames = error.__traceback__
-        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)  # without our own frame
-        message = _encodable(str(seen)[:CHARS_MAX])  # This also works if `__str__` of the error raises.
+        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)  # skip our frame
+        message = _encodable(str(seen)[:CHARS_MAX])  # Works even if the error's `__str__` raises.
         return _dumps_or_empty(error), type(error).__name__, message, _encodable("".join(seen.format())[-CHARS_MAX:])
 
 
 def _exit_forked_child(error: BaseException) -> None:
-    """Exit a child that the user's function has forked, once that function has returned or raised in the child.
+    """Exit a child forked by the user's function after the function returns or raises in that child.
 
-    Otherwise the child would answer the worker too. The message and the exit code are Python's usual ones for `error`.
+    Otherwise the child would also reply to the worker. The message and exit code match Python's defaults for `error`.
     """
     code = 1
     with contextlib.suppress(BaseException):  # The child may have closed its streams.
@@ -218,34 +220,34 @@ def _exit_forked_child(error: BaseException) -> None:
 
 
 class ReceivedFiles:
-    """The open files of one task, by name. They are in the worker's cache, and can only be read."""
+    """A task's open files by name. They live in the worker's cache and are read-only."""
 
     def __init__(self, descriptors: dict[str, int]) -> None:
         self.descriptors = descriptors
 
     def map(self, name: str) -> mmap.mmap:
-        """A private copy of a file. All processes of the machine share its memory, except for pages that they write."""
+        """Map a file copy-on-write, so that all processes on the machine share its unmodified pages."""
         return mmap.mmap(self.descriptors[name], 0, access=mmap.ACCESS_COPY)
 
     def parts(self, pickled: tuple[Any, ...]) -> tuple[Any, list[memoryview]]:
-        """The data and the out-of-band buffers of a pickle from the client. Parts that came as files are mapped."""
+        """Return the data and out-of-band buffers of a client pickle, mapping any that were sent as files."""
         data, buffer_names = pickled
         if isinstance(data, str):
             data = self.map(data)
         return data, [memoryview(self.map(name)) for name in buffer_names]
 
     def load(self, pickled: tuple[Any, ...]) -> Any:
-        """A new copy of what the client has pickled."""
+        """Unpickle a fresh copy of a value sent by the client."""
         data, buffers = self.parts(pickled)
         return pickle.loads(data, buffers=buffers)
 
     def load_text(self, text: str) -> Any:
-        """Load a pickle in base64, or the file with this name."""
+        """Unpickle `text`, which is either a file name or a base64-encoded pickle."""
         return pickle.loads(self.map(text) if text in self.descriptors else base64.b64decode(text))
 
 
 class SnapshotUnpickler(pickle.Unpickler):
-    """Loads global variables. They may refer to objects that the initializer has worked on, or to those of modules."""
+    """Unpickles globals, which may reference the initializer's objects or module attributes."""
 
     find_existing: Callable[[Any], Any]
 
@@ -254,10 +256,10 @@ class SnapshotUnpickler(pickle.Unpickler):
 
 
 def _update_imported(module: str, name: str, copy: Any) -> Any:
-    """Overwrite the contents of `module.name` with those of the client's copy, and return that object.
+    """Update `module.name` in place from the client's copy, and return it.
 
-    After `from module import name`, the main program and the module share one object, and this keeps it so. Returns
-    `copy` if the module has no object of that name and type here.
+    After `from module import name`, the main program and the module share one object; updating in place preserves that.
+    Returns `client_copy` if the local module has no object of that name and type.
     """
     try:
         original = getattr(importlib.import_module(module), name)
@@ -300,7 +302,7 @@ def _dumps_or_empty(value: object) -> bytes:
 
 
 def _add_advice(error: BaseException, copy_of_modules: str) -> None:
-    """Add advice to an error that the same call would not have raised at the client."""
+    """Add a hint to an error that the same call would not have raised on the client."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         error.msg = (
@@ -322,12 +324,12 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
 
 
 def _encodable(text: str) -> str:
-    """Escape the surrogates in file names that are not UTF-8, because JSON cannot hold them."""
+    """Escape the surrogates from non-UTF-8 file names, which JSON cannot represent."""
     return text.encode(errors="backslashreplace").decode()
 
 
 class WarningRecorder:
-    """Records the warnings of each call. The client's filters decide what becomes of them."""
+    """Records each call's warnings so that the client can apply its own warning filters."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
@@ -345,7 +347,7 @@ class WarningRecorder:
         self._recorded = {}
 
     def end(self) -> list[tuple[Any, ...]]:
-        """Stop recording. Returns each warning as a pickle and as text, with its file, line and module."""
+        """Stop recording and return each warning as (pickle, text, file, line, module)."""
         recorded = list(self._recorded.values()) if self._recorded else []
         self._recorded = None
         return recorded
@@ -353,11 +355,11 @@ class WarningRecorder:
     def _show(
         self, message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
-        """Record a warning of the current call, and print any other. This replaces `warnings.showwarning`."""
+        """Replacement for `warnings.showwarning`: record warnings raised during a call, and print all others."""
         recorded = self._recorded
         text = f"{category.__name__}: {message}"
         if recorded is None or os.getpid() != self._pid:
-            # An import, the initializer or a child process has warned. Print only what Python prints by default.
+            # The warning came from an import, the initializer or a child process. Mimic Python's default filters.
             is_deprecation = issubclass(category, (DeprecationWarning, PendingDeprecationWarning))
             if not is_deprecation and (text, filename, lineno) not in self._printed:
                 self._printed.add((text, filename, lineno))
@@ -367,7 +369,7 @@ class WarningRecorder:
             recorded[text, filename, lineno] = _dumps_or_empty(message), text, filename, lineno, self._module(filename)
 
     def _module(self, filename: str) -> str:
-        """The module name of a file, for warning filters. A file without a module here belongs to the main program."""
+        """Return a file's module name for warning filters. Unknown files are attributed to `__main__`."""
         if filename not in self._modules:
             files = {
                 getattr(module, "__dict__", {}).get("__file__"): name for name, module in list(sys.modules.items())
@@ -380,9 +382,9 @@ class WarningRecorder:
 
 
 def _register_joblib_backend() -> None:
-    """Register joblib's backend "taskd", so that code which selects it by name also works inside a call.
+    """Register the "taskd" joblib backend so that code that selects it by name also works inside a call.
 
-    Here it stands for threads, as for nested calls in taskd/joblib.py. This Python may not have that module.
+    It maps to threads, as for nested calls in taskd/joblib.py, which this interpreter may not be able to import.
     """
     with contextlib.suppress(ImportError):
         parallel = importlib.import_module("joblib.parallel")
@@ -390,10 +392,10 @@ def _register_joblib_backend() -> None:
 
 
 def _make_importable(files: ReceivedFiles, name: str) -> str:
-    """Put the client's modules into `sys.path`. Returns the directory of their copy.
+    """Add the client's modules to `sys.path` and return the directory they were extracted to.
 
-    If this machine has the client's own directory, modules are imported from there, so that paths made from `__file__`
-    are right. Otherwise they are imported from a read-only copy, because files written there would be lost.
+    If the client's directory is visible on this machine, import from there so that paths derived from `__file__` are
+    correct. Otherwise import from the extracted copy, which is read-only because files written there would be lost.
     """
     directory = tempfile.mkdtemp(prefix="modules-")
     with open(files.descriptors[name], "rb", closefd=False) as file, zipfile.ZipFile(file) as archive:
@@ -403,7 +405,7 @@ def _make_importable(files: ReceivedFiles, name: str) -> str:
                 raise ValueError(f"the archive of modules has a file for another directory: {member.filename!r}")
         if sum(member.file_size for member in members) > SOURCE_BYTES_MAX:
             raise ValueError("the archive of modules has more than 1 GiB")
-        archive.extractall(directory)  # The names were checked.
+        archive.extractall(directory)  # Member names were validated above.
         roots = json.loads(archive.read(ROOTS_MEMBER))
         sys.path[:0] = [root if _is_shared(root, inode, archive) else directory + root for root, inode in roots.items()]
     _make_read_only(directory)
@@ -411,7 +413,7 @@ def _make_importable(files: ReceivedFiles, name: str) -> str:
 
 
 def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
-    """Whether this machine sees the client's directory, and the same bytes in it."""
+    """Whether the client's directory `root` is visible on this machine, with identical contents."""
     try:
         if os.stat(root).st_ino != inode:
             return False
@@ -426,14 +428,14 @@ def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
 
 
 def _make_read_only(directory: str) -> None:
-    """Make writes below `directory` fail: by file modes, and for root by an audit hook."""
+    """Make writes under `directory` fail, using file modes and, for root, an audit hook."""
     for parent, _, names in os.walk(directory):
         for name in names:
             os.chmod(os.path.join(parent, name), 0o500)
         os.chmod(parent, 0o500)
 
     def refuse_changes(event: str, arguments: tuple[Any, ...]) -> None:
-        """An audit hook that raises PermissionError for operations that would write below `directory`."""
+        """Audit hook that raises PermissionError for writes under `directory`."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = arguments[0]
         elif event in CHANGING_EVENTS:
@@ -454,7 +456,7 @@ def _is_below(path: object, directory: str) -> bool:
 
 
 def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
-    """The data in base64. Large data is stored as a file instead, and its name is returned."""
+    """Return `data` in base64 or, if it is large, upload it to the file store and return its name."""
     if len(data) <= INLINE_BYTES_MAX:
         return base64.b64encode(data).decode()
     name = hashlib.sha256(data).hexdigest()
@@ -466,7 +468,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
             connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
             connection.sendall(data)
             with connection.makefile("rb") as answer:
-                # The status follows "HTTP/1.0 ". A connection that closes without an answer counts as busy.
+                # The status follows "HTTP/1.0 ". Treat a connection closed without a response as 503.
                 status = int(answer.readline()[9:12] or 503)
                 if status == 200:
                     return name
@@ -476,7 +478,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
         time.sleep(RETRY_S)
 
 
-# -- The worker --------------------------------------------------------------------------------------------------------
+# -- Worker connection -------------------------------------------------------------------------------------------------
 
 
 def _receive(connection: socket.socket, size: int) -> bytes:
@@ -490,7 +492,7 @@ def _receive(connection: socket.socket, size: int) -> bytes:
 
 
 def main() -> None:
-    """Answer until the worker closes its socket."""
+    """Serve tasks until the worker closes the socket."""
     process = Process()
     for descriptor in (ANSWERS_FD, REQUESTS_FD):
         os.set_inheritable(descriptor, False)

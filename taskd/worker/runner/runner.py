@@ -1,4 +1,4 @@
-"""One interface for all runners of a worker. It passes each attempt to the runner for its task type."""
+"""Dispatches each attempt to the runner for its task type."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ Step = Callable[[Begin], Begin | ErrorInfo]
 
 
 class Runner:
-    """Runs attempts: commands, HTTP calls and `python` tasks have their own runners, a `notify` task becomes a command,
-    and all other types are handlers.
+    """A facade over all of a worker's runners.
 
-    The runners must have been created with the same `on_progress`, `output` and `supervisor`.
+    Commands, HTTP calls and `python` tasks have dedicated runners, a `notify` task runs as a command, and all other
+    types go to handlers. The runners must have been created with the same `on_progress`, `output` and `supervisor`.
     """
 
     def __init__(
@@ -43,9 +43,9 @@ class Runner:
         steps: Sequence[Step] = (),
         download_ahead: Callable[[Sequence[str]], object] = lambda _: None,
     ) -> None:
-        """`steps` prepare or reject each attempt, in this order.
+        """`steps` are applied in order, and each can modify or reject an attempt.
 
-        `inputs` fetches the files, secrets and earlier results of an attempt, and then calls `start_with_inputs`.
+        `inputs` fetches an attempt's files, secrets and dependency results, and then calls `start_with_inputs`.
         """
         self._refusal_buffer = EndBuffer(on_progress)
         self._steps = steps
@@ -63,7 +63,10 @@ class Runner:
         self._exit_stack = AsyncExitStack()
 
     async def open(self) -> None:
-        """Get ready. Raises OSError, and ConfigError where tasks cannot be started as they should be."""
+        """Open the supervisor connection and all runners.
+
+        Raises OSError, or ConfigError if tasks cannot be started as configured.
+        """
         async with AsyncExitStack() as opened:
             await self._supervisor.open()
             opened.push_async_callback(self._supervisor.close)
@@ -75,32 +78,32 @@ class Runner:
             self._exit_stack = opened.pop_all()
 
     def resume(self) -> list[RunningAttempt]:
-        """Take over the commands that an earlier daemon started, and return them. Their ends are reported as usual."""
+        """Adopt and return the commands started by a previous daemon. They are reported normally when they finish."""
         return self._commands.resume()
 
     def end_tasks(self) -> None:
-        """Make `close` kill running commands. By default they continue."""
+        """Make `close` kill running commands. By default they keep running."""
         self._commands.keeps_tasks = False
 
     def written_down(self, ended: list[AttemptEnded]) -> None:
-        """Notify the runners that the ends of these attempts are in the journal."""
+        """Notify the runners that the outcomes of these attempts have been journaled."""
         self._commands.written_down(ended)
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts. Each is reported as ended exactly once."""
+        """Start the attempts. Each is reported as finished exactly once."""
         ready: list[Begin] = []
         for begin in self._apply_steps(begins):
             spec = begin.spec
-            if spec.http is not None:  # A call gets neither results nor files.
+            if spec.http is not None:  # HTTP calls get neither dependency results nor files.
                 spec = replace(spec, after=(), files=None)
             if spec.after or spec.files is not None or spec.secrets:
-                self._inputs.start([Begin(begin.key, spec)])  # The attempt returns through `start_with_inputs`.
+                self._inputs.start([Begin(begin.key, spec)])  # Continues in `start_with_inputs`.
             else:
                 ready.append(begin)
         self._start_prepared(ready)
 
     def start_with_inputs(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt that has its files and secrets. `stored` are the open files; the caller closes them."""
+        """Start an attempt whose files and secrets have been fetched. The caller closes `input_fds`."""
         if begin.spec.type == "command":
             self._commands.start_with_files(begin, stored)
         elif begin.spec.type == NOTIFY:  # It always has inputs.
@@ -111,11 +114,11 @@ class Runner:
             self._start_prepared([begin])
 
     def refuse(self, key: AttemptKey, error: ErrorInfo) -> None:
-        """End an attempt without starting it."""
+        """Report an attempt as finished with `error`, without starting it."""
         self._refusal_buffer.add(not_started(key, error))
 
     def _start_prepared(self, begins: list[Begin]) -> None:
-        """Pass attempts that need no more inputs to their runners, in one batch for each runner."""
+        """Pass attempts that need no more inputs to their runners, in one batch per runner."""
         by_runner: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
             runner = (
@@ -126,7 +129,7 @@ class Runner:
             runner.start(its_begins)
 
     def _apply_steps(self, begins: list[Begin]) -> list[Begin]:
-        """Pass the attempts through the steps. An attempt that a step rejects is ended, and not returned."""
+        """Apply the preparation steps and return the accepted attempts. The others are reported as rejected."""
         for step in self._steps:
             passed = []
             for begin in begins:
@@ -139,12 +142,12 @@ class Runner:
         return begins
 
     def take_back(self, effect: TakeBack) -> None:
-        """Give back calls that wait in the processes of handlers. Any other attempt is ignored."""
+        """Recall calls that are still queued in handler processes. Other attempts are ignored."""
         self._handlers.take_back(set(effect.keys))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Ask an attempt to end. An unknown attempt is ignored."""
-        for runner in self._runners:  # Asking every runner is cheaper than recording the runner of each attempt.
+        """Stop an attempt gracefully. Unknown attempts are ignored."""
+        for runner in self._runners:  # Broadcasting is cheaper than tracking the runner of each attempt.
             runner.terminate(key)
 
     def kill(self, key: AttemptKey) -> None:
@@ -153,7 +156,7 @@ class Runner:
             runner.kill(key)
 
     def end_delivery(self, effect: EndDelivery) -> None:
-        """Stop waiting for the files of a command. Any other attempt is ignored."""
+        """Stop waiting for a command's result upload. Other attempts are ignored."""
         self._commands.end_delivery(effect)
 
     def send_signal(self, effect: SendSignal) -> None:
@@ -165,9 +168,9 @@ class Runner:
         self._commands.connect_stream(effect)
 
     def cache_archives(self, effect: CacheArchives) -> None:
-        """Start downloading archives into the worker's cache, before an attempt needs them."""
+        """Prefetch archives into the worker's cache before an attempt needs them."""
         self._download_ahead(effect.names)
 
     async def close(self) -> None:
-        """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""
+        """Kill and report running attempts, except commands that outlive the daemon, and release all resources."""
         await self._exit_stack.aclose()

@@ -1,13 +1,13 @@
-"""The secrets of a worker: small files that tasks cannot read directly. A task names a secret to get its value.
+"""Worker secrets: small files that tasks cannot read directly, but can request by name.
 
-`NAME` holds the value, `NAME.access` says whose tasks may have it, as TOML:
+`NAME` holds the value, and `NAME.access` is a TOML allowlist of the tasks that may use it:
 
-    users = ["alice", "backup"]     # owners of tasks; "*" for anybody
-    types = ["command", "resize"]   # types of tasks; left out: all
-    origin = "scheduler"            # only tasks submitted at a node with the scheduler key; left out: all
+    users = ["alice", "backup"]     # task owners; "*" for any
+    types = ["command", "resize"]   # task types; default: all
+    origin = "scheduler"            # only tasks submitted at a node with the scheduler key; default: all
 
-Without the second file, no task gets the secret. A task contains only the name, so the value is never in a spec, a
-record, the database or a message between nodes. The worker inserts the value when the attempt starts.
+Without an access file, no task gets the secret. A task carries only the name, so the value never appears in a spec, a
+record, the database or a message between nodes. The worker substitutes the value when the attempt starts.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from taskd.util.system.named_path import NamedPath
 VALUE_BYTES_MAX = 64 << 10
 ACCESS_SUFFIX = ".access"
 ANYBODY = "*"
-# Mode bits of group and others. The group counts, because all users who may submit are in taskd's group.
+# Group access is unsafe too, because every user who may submit tasks is in taskd's group.
 _OTHERS = 0o077
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -42,24 +42,24 @@ class _Access(Struct, forbid_unknown_fields=True):
 
 
 class SecretRefused(Exception):
-    """A task cannot have a secret. The message has the reason, and never the value."""
+    """A secret is missing, invalid or not allowed for a task. The message never contains the value."""
 
 
 class Secrets:
-    """The secrets in one directory. The files are read for each attempt, so changes apply at once."""
+    """The secrets in one directory. Files are reread for each attempt, so changes take effect immediately."""
 
     def __init__(self, directory: Path) -> None:
         self.disk = NamedPath(str(directory), "tasks with secrets do not start here")
         self._directory = directory
 
     async def into(self, spec: TaskSpec) -> TaskSpec:
-        """The spec with the names of its secrets replaced by their values. Raises SecretRefused, DiskHangs, OSError."""
+        """Return `spec` with secret names replaced by their values. Raises SecretRefused, DiskHangs or OSError."""
         if not spec.secrets:
             return spec
         return structs.replace(spec, secrets=await self.disk.run(partial(self.values, spec)))
 
     def values(self, spec: TaskSpec) -> dict[str, str]:
-        """The values of the task's secret variables. Blocks if the disk hangs. Raises SecretRefused."""
+        """Return the values of the task's secret variables. Blocks if the disk hangs. Raises SecretRefused."""
         directory = self._open()
         try:
             return {variable: _value(directory, name, spec) for variable, name in spec.secrets.items()}
@@ -67,7 +67,7 @@ class Secrets:
             os.close(directory)
 
     def _open(self) -> int:
-        """Open the directory of the secrets, and check its owner and mode. Raises SecretRefused."""
+        """Open the secrets directory and validate its owner and mode. Raises SecretRefused."""
         try:
             directory = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -83,7 +83,7 @@ class Secrets:
 
 
 def _value(directory: int, name: str, spec: TaskSpec) -> str:
-    """The value of one secret, without its final newline. Raises SecretRefused if the task cannot have it."""
+    """Return a secret's value without its trailing newline. Raises SecretRefused if the task cannot use it."""
     if _NAME.fullmatch(name) is None or name.endswith(ACCESS_SUFFIX):
         raise SecretRefused(f"{name!r} cannot be the name of a secret")
     raw = _read(directory, name)
@@ -119,9 +119,9 @@ def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
 
 
 def _read(directory: int, name: str) -> bytes | None:
-    """The content of a file, after checking its owner and mode. None if it does not exist. Raises SecretRefused."""
+    """Read a file after validating its owner and mode. Return None if it is missing. Raises SecretRefused."""
     try:
-        # Only a regular file is allowed: do not follow a link, and do not block on a named pipe.
+        # Only regular files are allowed: do not follow symlinks or block on a FIFO.
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
     except FileNotFoundError:
         return None
@@ -143,7 +143,7 @@ def _read(directory: int, name: str) -> bytes | None:
 
 
 def _check_owner(status: os.stat_result, what: str) -> None:
-    """Raises SecretRefused if other users could read or write this file or directory."""
+    """Raise SecretRefused if other users could read or write this file or directory."""
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & _OTHERS:
         mode = "700" if stat.S_ISDIR(status.st_mode) else "600"
         raise SecretRefused(

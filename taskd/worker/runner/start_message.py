@@ -1,4 +1,4 @@
-"""From the spec of a task to the message that starts its process. Commands and functions both go this way."""
+"""Builds the supervisor's StartProcess message from a task spec, for both commands and Python functions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def command_line(
     context: WorkerContext,
     supervisor: SupervisorClient,
 ) -> CommandLine:
-    """What the shim runs for a task. Two tasks with equal values can share a process."""
+    """Describe what the shim runs for a task. Tasks with equal command lines can share a process."""
     is_same_user = context.runs_as_submitter or spec.owner == supervisor.user
     return CommandLine(
         argv=tuple(argv),
@@ -44,10 +44,10 @@ def command_line(
 def start_message(
     name: str, spec: TaskSpec, line: CommandLine, stored: Sequence[int], context: WorkerContext
 ) -> StartProcess:
-    """Build the request that makes the supervisor start a task's process. Raises OSError.
+    """Build the supervisor request that starts a task's process. Raises OSError.
 
-    `stored` are the descriptors of the task's archives, followed by that of TASKD_INPUTS if `line.has_inputs`. The
-    archives are only measured here: the caller fills in the fields about open files.
+    `input_fds` holds the descriptors of the task's archives, followed by that of TASKD_INPUTS if `line.has_inputs`.
+    They are only used to size the archives; the caller fills in the fields that describe passed descriptors.
     """
     archives = stored[: len(stored) - line.has_inputs]
     return StartProcess(
@@ -63,7 +63,7 @@ def start_message(
 
 
 def limits(resources: dict[str, int]) -> ProcessLimits | None:
-    """The limits for a spec's resources, which are in thousandths. None if the resources imply no limit."""
+    """Convert a spec's resources, in milli-units, to process limits. Return None if they imply no limit."""
     memory = resources.get("memory")
     cpus = resources.get("cpus")
     pids = resources.get("pids")

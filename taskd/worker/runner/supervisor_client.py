@@ -1,8 +1,8 @@
-"""The worker's side of its supervisor: finds it or starts it, and connects again if one of them was replaced.
+"""The worker's client for its supervisor: connects to it or starts it, and reconnects if either is replaced.
 
-The *owner* of a process is the object that receives its events. *Held* processes are those that the supervisor already
-had when the worker connected. Each start request carries a *ticket* that only one side can take: the supervisor to
-start the process, or the worker to withdraw the request (worker/supervisor/start_ticket.py).
+Held processes are those that the supervisor already had when the worker connected. Each start request carries a ticket
+that only one side can take: the supervisor to start the process, or the worker to withdraw the request
+(worker/supervisor/start_ticket.py).
 """
 
 from __future__ import annotations
@@ -40,48 +40,48 @@ from taskd.worker.supervisor.main import SupervisorSettings
 from taskd.worker.supervisor.start_ticket import make_ticket, take_ticket
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
-CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
-# A Welcome has a note for each attempt that the supervisor holds, and refusing it would lose them all.
+CONNECT_S_MAX = 30.0  # A machine that just booted can be slow.
+# A Welcome has a note for every attempt that the supervisor holds, and rejecting it would lose them all.
 WELCOME_BYTES_MAX = 1 << 32
 RETRY_S = 0.02
 LEAVE_S_MAX = 2.0
 DISMISS_AGAIN_S = 30.0
 PROBE_S = 1.0
-# A supervisor counts as silent after this many intervals of PROBE_S. Intervals are counted instead of time, so a long
-# pause of the worker counts only once.
+# The supervisor is unresponsive after this many silent PROBE_S intervals. Counting intervals rather than elapsed time
+# means that a long pause of the worker itself counts only once.
 SILENT_PROBES_MAX = 10
-RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
+RECONNECT_S_MAX = 10.0  # A lost connection is reported as a problem after this long.
 FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade, and has to finish its tasks first"
-# Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
+# Forget is delayed so that it can piggyback on the next start, because waking the supervisor is expensive.
 FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
 
 
 class ProcessOwner(Protocol):
-    """Receives the events of a process."""
+    """Receives the events of a supervised process."""
 
     def on_began(self, began: msg.ProcessBegan) -> None:
-        """The process runs, or reports progress."""
+        """Called when the process starts or reports progress."""
 
     def on_ended(self, ended: msg.ProcessEnded) -> None:
-        """The process and its descendants have ended."""
+        """Called when the process and its descendants have exited."""
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
-        """The supervisor is gone, and the process with it."""
+        """Called when the supervisor is lost, and the process with it."""
 
 
 class SupervisorClient:
-    """The processes that the supervisor runs for this worker."""
+    """Starts, signals and tracks this worker's processes through the supervisor."""
 
     def __init__(
         self, directory: Path, connect: msg.Connect, configure: msg.Configure, settings: SupervisorSettings
     ) -> None:
-        """`directory` is the worker's state directory. `settings` are for a supervisor that it has to start."""
+        """`directory` is the worker's state directory. `settings` apply if the worker has to spawn a supervisor."""
         self.version = ""  # the supervisor's version
         self.pid = 0
         self.user = ""  # the user that runs tasks
-        self.trouble = ""  # why the supervisor does not work at the moment
-        self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
+        self.trouble = ""  # why the supervisor is currently not working
+        self.no_groups_because = ""  # why the supervisor cannot enforce limits with cgroups
         self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
         self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._decline_room_request
         self._connect_message = connect
@@ -92,61 +92,57 @@ class SupervisorClient:
         self._channel: FrameChannel | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
-        self._early_ends: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
+        self._early_ends: dict[str, msg.ProcessEnded] = {}  # exits received before `resume` was called
         self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
-        # messages and their open files, kept until a supervisor is connected
+        # Messages and their descriptors, queued until a supervisor is connected.
         self._unsent_messages: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
-        # the last signal for each process, kept so that it can be sent again
+        # The last signal for each process, resent after a reconnect.
         self._last_signals: dict[str, msg.SupervisorMessage] = {}
-        self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
-        self._to_forget: list[str] = []  # processes whose ends are in the journal
+        self._abandoned: set[str] = set()  # processes reported as lost that later reappeared
+        self._to_forget: list[str] = []  # processes whose exits have been journaled
         self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
         self._reconnect_task: asyncio.Task[None] | None = None
         self._connection_lost = asyncio.Event()
         self._dismiss_again_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
-        self._is_outdated = False  # True: the supervisor runs other code than this worker.
-        # start tickets (start_ticket.py) of the processes that are not known to have started
+        self._is_outdated = False  # The supervisor runs different code than this worker.
+        # Start tickets (start_ticket.py) of processes not yet known to have started.
         self._start_tickets: dict[str, int] = {}
-        self._machine_check: asyncio.Future[list[Problem]] | None = (
-            None  # the check that the supervisor has not yet answered
-        )
-        self._pending_answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call
+        self._machine_check: asyncio.Future[list[Problem]] | None = None  # the check awaiting the supervisor's reply
+        self._pending_answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call number
         self._call_numbers = itertools.count()
         self._silent_probes = 0
         self._disconnected_at = 0.0  # monotonic
 
     @property
     def is_service(self) -> bool:
-        """Whether the supervisor is a service of the machine, and not started by this worker."""
+        """Whether the supervisor is a system service rather than a child of this worker."""
         return bool(self._service_socket)
 
     @property
     def is_for_others(self) -> bool:
-        """Whether tasks run as another user than this worker."""
         return self.is_service or bool(self._settings.user)
 
     @property
     def shared_user(self) -> str:
-        """The one user that runs all tasks, if the settings choose that instead of the service's user per owner.
-
-        Otherwise empty.
+        """The single user that runs all tasks if one is configured instead of the service's per-owner users,
+        else "".
         """
         is_named = self._connect_message.user == self.user
         return self.user if self.is_service and is_named else ""
 
     @property
     def _has_other_protocol(self) -> bool:
-        """Whether the connected supervisor speaks another protocol version, and so cannot start our tasks."""
+        """Whether the connected supervisor speaks a different protocol version and so cannot start our tasks."""
         return self._channel is not None and self._protocol != msg.PROTOCOL
 
     @property
     def _has_dismissed(self) -> bool:
-        """Whether an outdated supervisor was already asked to exit, and it is too early to ask again."""
+        """Whether an outdated supervisor was asked to exit too recently to ask again."""
         return time.monotonic() < self._dismiss_again_at
 
     async def open(self) -> None:
-        """Connect to the supervisor, or start one. Raises ConfigError if none works."""
+        """Connect to the supervisor, starting one if needed. Raises ConfigError on failure."""
         self._loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
@@ -189,40 +185,40 @@ class SupervisorClient:
         self._start_tickets.clear()
 
     def limit_data(self, bytes_max: int) -> None:
-        """Change the limit for unpacked data."""
+        """Set the size limit for unpacked data in the cache."""
         self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
 
     def name_gpus(self, names: tuple[str, ...] | None) -> None:
-        """Tell the supervisor which GPUs the settings name. None means all that it finds."""
+        """Tell the supervisor which GPUs the settings specify. None means all detected GPUs."""
         self._configure(msgspec.structs.replace(self._configure_message, gpus=names))
 
     def _configure(self, message: msg.Configure) -> None:
-        """Keep these settings for future connections, and send them now if the supervisor can read them."""
+        """Store the settings for future connections, and send them now if the supervisor can read them."""
         self._configure_message = message
         if self._channel is not None and not self._has_other_protocol:
             self._send(self._configure_message)
 
-    # -- Kept directories ----------------------------------------------------------------------------------------------
+    # -- Retained directories ------------------------------------------------------------------------------------------
 
     async def directory_states(self, query: StateQuery) -> list[DirectoryState]:
-        """Ask for the states of kept task directories, and have them removed if the query says so.
+        """Return the states of retained task directories, and remove them if the query requests it.
 
-        The caller needs a timeout: see `_ask`.
+        The caller must apply a timeout, because no reply arrives if the connection is lost.
         """
         return await self._ask(msg.CheckDirectories(next(self._call_numbers), query))
 
     async def last_uses(self, query: UseQuery) -> list[LastUse | None]:
-        """Ask for the last use of kept task directories. The caller needs a timeout: see `_ask`."""
+        """Return the last use of each retained task directory. The caller must apply a timeout: see `_call`."""
         return await self._ask(msg.FindUses(next(self._call_numbers), query))
 
     async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """Ask which of these data archives are unpacked in the cache. The caller needs a timeout: see `_ask`."""
+        """Return the data archives in `parts` that are unpacked in the cache. The caller must apply a timeout."""
         return await self._ask(msg.FindParts(next(self._call_numbers), parts))
 
     async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
-        """Send a question to the supervisor, and wait for the answer with the same call number.
+        """Send a request to the supervisor and wait for the reply with the same call number.
 
-        The caller needs a timeout, because no answer comes if the connection is lost.
+        The caller must apply a timeout, because no reply arrives if the connection is lost.
         """
         self._pending_answers[question.call] = self._loop.create_future()
         self._send(question)
@@ -232,9 +228,10 @@ class SupervisorClient:
             del self._pending_answers[question.call]
 
     async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
-        """Ask what the supervisor stores on each disk, so that the worker can choose what to evict.
+        """List what the supervisor stores on each disk, so that the worker can choose what to evict.
 
-        Items in `needs` count as in use. Empty if the supervisor cannot be asked. The caller needs a timeout.
+        Items in `needs` count as in use. Returns an empty list if the supervisor is unavailable. The caller must apply
+        a timeout.
         """
         if self._channel is None or self.problem() is not None:
             return []
@@ -246,30 +243,30 @@ class SupervisorClient:
             self._send(msg.RemoveStored(device, items))
 
     def report_room(self, answer: msg.RoomMade) -> None:
-        """Answer the supervisor's request for free disk space, which `on_room_wanted` has received."""
+        """Reply to a request for free disk space that was passed to `on_space_request`."""
         if self._channel is not None:
             self._send(answer)
 
     def _decline_room_request(self, request: msg.RoomWanted) -> None:
-        """The default for `on_room_wanted`: answer that the worker has nothing to delete."""
+        """Default for `on_space_request`: reply that the worker has nothing to delete."""
         self.report_room(msg.RoomMade(request.call, NO_USAGE))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
     def start(self, message: msg.StartProcess, owner: ProcessOwner, files: Sequence[int] = ()) -> None:
-        """Start a process. This method takes ownership of the open `files`."""
+        """Start a process. Takes ownership of the descriptors in `files`."""
         self._owners[message.name] = owner
         self._forget_ended()
         self._send_start(message, files)
 
     def withdraw_starts(self, reason: str) -> None:
-        """End the processes that the supervisor has not taken yet, with MACHINE_ERROR. They will never start."""
+        """Withdraw all start requests that the supervisor has not yet taken, and fail them with MACHINE_ERROR."""
         for name in list(self._owners):
             if self._withdraw(name):
                 self._end_unstarted(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        """Send a start request with a new ticket. Without a connection, queue it: it gets its ticket later."""
+        """Send a start request with a new ticket. While disconnected, queue it; it gets a ticket when it is sent."""
         if self._has_other_protocol:
             close_all(files)
             self._loop.call_soon(self._end_unstarted, message.name, FROM_BEFORE_UPGRADE)
@@ -287,7 +284,7 @@ class SupervisorClient:
         self._send(message, [*files, theirs])
 
     def _withdraw(self, name: str) -> bool:
-        """Cancel the start of a process. Returns False if the supervisor has already taken it."""
+        """Cancel a start request. Return False if the supervisor has already taken it."""
         if name in self._start_tickets:
             return take_ticket(self._start_tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent_messages):
@@ -298,17 +295,17 @@ class SupervisorClient:
         return False
 
     def _end_unstarted(self, name: str, reason: str) -> None:
-        """Tell the owner of a process that it could not be started, and that the machine is at fault."""
+        """Notify a process's listener that it failed to start because of a machine error."""
         report = encode(Report(error=error_info(MACHINE_ERROR, reason)))
         self._on_ended(msg.ProcessEnded(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
 
     def _drop_ticket(self, name: str) -> None:
-        """Close the ticket of a process that has started or ended, because there is nothing left to withdraw."""
+        """Close the ticket of a process that has started or exited and so can no longer be withdrawn."""
         if name in self._start_tickets:
             os.close(self._start_tickets.pop(name))
 
     def resume(self, name: str, owner: ProcessOwner) -> None:
-        """Send the events of an earlier worker's process to `owner`."""
+        """Attach `listener` to a process started by a previous worker, and replay its buffered events."""
         self._owners[name] = owner
         for began in self._early_progress.pop(name, ()):
             self._loop.call_soon(owner.on_began, began)
@@ -316,45 +313,45 @@ class SupervisorClient:
             self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
 
     def terminate(self, name: str) -> None:
-        """Send TERM to a process and its descendants."""
+        """Send SIGTERM to a process and its descendants."""
         self._signal(name, msg.TerminateProcess(name))
 
     def kill(self, name: str, drops_files_because: str = "") -> None:
         """Kill a process and its descendants.
 
-        A command's result files are still delivered, unless `drops_files_because` gives users a reason why not.
+        A command's result files are still uploaded unless `drop_files_reason`, which is shown to users, is set.
         """
         self._signal(name, msg.KillProcess(name, drops_files_because))
 
     def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
-        """Send a request to the shim of a command, at most once."""
+        """Send a request to a command's shim, at most once."""
         self._send(message)
 
     def check_memory(self, name: str, limit_bytes: int) -> None:
-        """Kill a process and its descendants if together they use more memory than this now."""
+        """Kill a process and its descendants if their combined memory usage currently exceeds `limit_bytes`."""
         if self._channel is not None:
             self._send(msg.CheckMemory(name, limit_bytes))
 
     def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
-        """Ask the supervisor to check the GPUs. No report comes if it is disconnected or has another protocol."""
+        """Request a GPU check. `on_report` is not called if the supervisor is disconnected or incompatible."""
         self._on_gpus = on_report
         if self._channel is not None and not self._has_other_protocol:
             self._send(message)
 
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
-        """Send a request to terminate or kill a process, and keep it to send it again after a reconnect."""
+        """Send a terminate or kill request, and record it so that it can be resent after a reconnect."""
         if name in self._owners:
             self._last_signals[name] = message
         self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
-        """Let the supervisor forget these processes, because their ends are in the journal."""
+        """Let the supervisor drop these processes, whose exits have been journaled."""
         if not self._to_forget:
             self._loop.call_later(FORGET_S, self._forget_ended)
         self._to_forget += names
 
     def _forget_ended(self) -> None:
-        """Send the names that `forget` has collected, in one message."""
+        """Send the names collected by `forget` in one message."""
         if self._to_forget:
             names = self._to_forget
             self._to_forget = []
@@ -366,13 +363,13 @@ class SupervisorClient:
         else:
             self._channel.send(msg.encode(message), files)
 
-    # -- The connection ------------------------------------------------------------------------------------------------
+    # -- Connection ----------------------------------------------------------------------------------------------------
 
     async def _connect(self) -> msg.Welcome:
-        """Connect to a supervisor, exchange greetings, and send it the settings. Returns its Welcome.
+        """Connect to a supervisor, perform the handshake, send the settings, and return its Welcome.
 
-        An outdated supervisor without tasks is replaced first. Temporary failures are retried without a limit, so the
-        caller needs a timeout. Raises OSError, EOFError or ValueError.
+        An outdated supervisor with no tasks is replaced first. Temporary failures are retried indefinitely, so the
+        caller must apply a timeout. Raises OSError, EOFError or ValueError.
         """
         while True:
             connection = await self._open_socket()
@@ -388,13 +385,13 @@ class SupervisorClient:
                 if self._service_socket or not isinstance(error, (EOFError, ConnectionError)):
                     raise
                 await asyncio.sleep(RETRY_S)
-                continue  # The supervisor of the previous worker was just exiting.
+                continue  # The previous worker's supervisor was exiting.
             if not isinstance(answer, msg.Welcome):
                 stream.close()
                 _raise_unless_temporary(answer)
                 await asyncio.sleep(RETRY_S)
                 continue
-            must_keep = answer.held or self._has_dismissed  # It has tasks, or we have just replaced a supervisor.
+            must_keep = answer.held or self._has_dismissed  # It has tasks, or we just replaced a supervisor.
             if self._is_current(answer) or must_keep:
                 self._on_connected(stream, answer, news)
                 return answer
@@ -403,7 +400,7 @@ class SupervisorClient:
     def _on_connected(
         self, stream: FrameStream, answer: msg.Welcome, news: Sequence[msg.FromSupervisor | None]
     ) -> None:
-        """Start using a supervisor that has welcomed us. `news` are the messages that came with its greeting."""
+        """Start using a supervisor after the handshake. `early_messages` arrived together with its Welcome."""
         self.version = answer.version
         self.pid = answer.pid
         self.user = answer.user
@@ -423,9 +420,9 @@ class SupervisorClient:
         return (welcome.version, welcome.protocol, welcome.code_directory) == own
 
     async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
-        """Ask an idle supervisor from before an upgrade to exit, and wait briefly until it closes the connection."""
-        # It may refuse, because a process is still exiting. We ask again later only if its protocol differs,
-        # because otherwise it can still start our tasks.
+        """Ask an idle, outdated supervisor to exit, and wait briefly for it to close the connection."""
+        # It may decline because a process is still exiting. Ask again later only if its protocol differs; otherwise it
+        # can still start our tasks.
         self._dismiss_again_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_AGAIN_S
         stream.send(msg.encode(msg.Leave()))
         stream.flush()
@@ -437,11 +434,11 @@ class SupervisorClient:
         self._process = None
 
     async def _open_socket(self) -> socket.socket:
-        """Connect to the supervisor. Starts a supervisor if none is running."""
+        """Connect to the supervisor's socket, spawning a supervisor if none is running."""
         while True:
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             connection.setblocking(False)
-            # A long state directory does not fit into a Unix socket address, so use a descriptor.
+            # A long state directory path does not fit in a Unix socket address, so go through a descriptor.
             directory = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             own = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
             try:
@@ -452,7 +449,7 @@ class SupervisorClient:
                 if self._service_socket:
                     raise
                 if self._process is not None and self._process.poll() is not None:
-                    self._process = None  # The next try starts a new supervisor.
+                    self._process = None  # The next call spawns a new supervisor.
                     raise ValueError(f"it ended at once; see {self._log_path}") from error
             finally:
                 os.close(directory)
@@ -473,8 +470,8 @@ class SupervisorClient:
                 stdout=log,
                 stderr=log,
                 cwd="/",
-                # `take_loader_variables` has removed those of the executable from here. The supervisor outlives this
-                # process and its unpacked files, so it has to unpack its own.
+                # `take_loader_variables` has already removed the executable's loader variables. The supervisor outlives
+                # this process and its unpacked files, so it must unpack its own.
                 env=os.environ,
                 start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
             )
@@ -513,7 +510,7 @@ class SupervisorClient:
             self._on_message(msg.decode(msg.FROM_SUPERVISOR, frame))
 
     def _on_message(self, message: msg.FromSupervisor | None) -> None:
-        """Pass a message to whoever waits for it. Any message, even an unknown one (None), is a sign of life."""
+        """Dispatch a supervisor message. Any message, even an unknown one (None), proves that it is alive."""
         if self._silent_probes > SILENT_PROBES_MAX:
             self.trouble = ""
         self._silent_probes = 0
@@ -537,7 +534,7 @@ class SupervisorClient:
                 self._on_ended(ended)
 
     def _on_ended(self, ended: msg.ProcessEnded) -> None:
-        """Pass the end of a process to its owner. If `resume` has not named the owner yet, keep the end for it."""
+        """Pass a process exit to its listener, or buffer it until `resume` attaches one."""
         self._drop_ticket(ended.name)
         self._last_signals.pop(ended.name, None)
         if (owner := self._owners.pop(ended.name, None)) is not None:
@@ -551,7 +548,7 @@ class SupervisorClient:
     # -- Health --------------------------------------------------------------------------------------------------------
 
     def problem(self) -> Problem | None:
-        """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
+        """Return a Problem if the supervisor is unresponsive, has been unreachable too long, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._disconnected_at > RECONNECT_S_MAX:
             command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
             text = f"the task supervisor cannot be reached or started: {self.trouble}"
@@ -567,9 +564,9 @@ class SupervisorClient:
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """Ask the supervisor what keeps it from starting processes. Only one check may run at a time.
+        """Ask the supervisor for problems that prevent it from starting processes. Only one check may run at a time.
 
-        The list is empty if the supervisor cannot be asked. For `margin`, see worker/supervisor/machine_check.py.
+        The result is empty if the supervisor is unavailable. For `margin`, see worker/supervisor/machine_check.py.
         """
         check = self._machine_check = self._loop.create_future()
         if self._channel is None:
@@ -584,7 +581,7 @@ class SupervisorClient:
             self._machine_check = None
 
     async def _keep_connected(self) -> None:
-        """Connect again when the connection is lost, and notice a supervisor that does not answer. Until cancelled."""
+        """Reconnect whenever the connection is lost, and detect an unresponsive supervisor. Runs until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(PROBE_S):
@@ -594,12 +591,12 @@ class SupervisorClient:
                 await self._connect_again()
             elif self._is_outdated and not self._owners and not self._has_dismissed:
                 self._disconnect()
-                await self._connect_again()  # The supervisor of another version is idle now, so it is replaced.
+                await self._connect_again()  # The outdated supervisor is now idle, so this replaces it.
             else:
                 self._probe()
 
     def _probe(self) -> None:
-        """Count one more interval without a message. In the first one, ask the supervisor for a sign of life."""
+        """Count one more silent interval, and send a liveness probe in the first one."""
         if not self._silent_probes:
             self._send(msg.Probe())
         self._silent_probes += 1
@@ -607,9 +604,9 @@ class SupervisorClient:
             self.trouble = f"it has not answered for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
     async def _connect_again(self) -> None:
-        """Reconnect, however long it takes, and then send the messages that were queued meanwhile.
+        """Reconnect, retrying indefinitely, and then send the messages queued in the meantime.
 
-        A process is reported as lost as soon as one try fails, or if the supervisor no longer holds it.
+        A process is reported as lost as soon as one connection attempt fails, or if the supervisor no longer holds it.
         """
         held: set[str] = set()
         known = set(self._owners)
@@ -628,7 +625,7 @@ class SupervisorClient:
         self._connection_lost.clear()
         self._silent_probes = 0
         self._end_as_lost(known - held)
-        # A process reported as lost must not run together with its retry.
+        # A process reported as lost must not run concurrently with its retry.
         for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
             self.kill(name, "the attempt was abandoned")
@@ -660,7 +657,7 @@ def _describe_error(error: Exception) -> str:
 
 
 def _raise_unless_temporary(answer: msg.FromSupervisor | None) -> None:
-    """Raise ValueError for an answer other than Welcome, unless the supervisor declines only for the moment."""
+    """Raise ValueError for a greeting other than Welcome, unless it is a temporary Declined."""
     if not isinstance(answer, msg.Declined):
         raise ValueError("its answer is not the expected greeting")
     if not answer.is_temporary:

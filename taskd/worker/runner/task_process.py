@@ -1,5 +1,7 @@
-"""A process that the supervisor runs for calls of handlers, functions or HTTP services, and the worker's ends of its
-connections. When to start, reuse or end such a process is up to its runner."""
+"""A supervised process that serves handler, function or HTTP calls, and the worker's ends of its connections.
+
+Its runner decides when to start, reuse or stop it.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +20,15 @@ from taskd.worker.supervisor.messages import StartProcess
 
 
 class TaskProcess:
-    """Add the connections in a `with` block, and end the block with `start`. An error in the block closes everything.
+    """A supervised process and its connections to the worker.
 
-    The process has its standard output and error, and then the connections as the descriptors 3, 4 and so on, in the
-    order in which they were added. The constructor and these methods raise OSError.
+    Add the connections inside a `with` block, and call `start` last. An exception in the block closes everything. The
+    process gets stdout and stderr, followed by the connections as descriptors 3, 4 and so on, in the order they were
+    added. The constructor and the setup methods raise OSError.
 
     Args:
-        name: The name by which the supervisor knows the process.
-        kind: A word for the names of the files in memory that take its output.
+        name: Identifies the process to the supervisor.
+        kind: A label used in the names of its in-memory output files.
     """
 
     def __init__(self, supervisor: SupervisorClient, name: str, kind: str) -> None:
@@ -47,16 +50,16 @@ class TaskProcess:
         if error_type is not None:
             self.close()
 
-    # -- Before the start ----------------------------------------------------------------------------------------------
+    # -- Setup ---------------------------------------------------------------------------------------------------------
 
     def add_file(self, descriptor: int) -> int:
-        """Give the process this descriptor. This method takes ownership of it, and returns it."""
+        """Pass a descriptor to the process. Takes ownership of it and returns it."""
         self._process_ends.callback(os.close, descriptor)
         self._passed_descriptors.append(descriptor)
         return descriptor
 
     def add_answers(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> AnswerPipe:
-        """Give the process a pipe for its answers."""
+        """Give the process a pipe for its replies."""
         pipe = self._worker_ends.enter_context(closing(AnswerPipe(on_frame, on_unreadable)))
         self._pipe_positions.append(len(self._passed_descriptors))
         self._pipes.append(pipe)
@@ -85,10 +88,10 @@ class TaskProcess:
         """Ask the supervisor to start the process.
 
         Args:
-            message: Its fields about open files are filled in here.
-            stored: The open files for its shim. The caller closes them.
-            shares_output: The process writes to the worker's files itself, and not through its shim. This is only for
-                the administrator's own code.
+            message: The start request. Its descriptor fields are filled in here.
+            input_fds: Descriptors for the shim. The caller closes them.
+            shares_output: Let the process write directly to the worker's files rather than through its shim. Use this
+                only for the administrator's code.
         """
         for descriptor in stored:
             self.add_file(os.dup(descriptor))
@@ -99,16 +102,16 @@ class TaskProcess:
         self._supervisor.start(message, owner, self._passed_descriptors)
 
     def _output_file(self, name: str) -> int:
-        """Create a file in memory for stdout or stderr of the process, and return the worker's descriptor of it."""
+        """Create an in-memory file for the process's stdout or stderr, and return the worker's descriptor for it."""
         descriptor = make_file(name)
         self._worker_ends.callback(os.close, descriptor)
         self.add_file(os.dup(descriptor))
         return descriptor
 
-    # -- After the start -----------------------------------------------------------------------------------------------
+    # -- Running process -----------------------------------------------------------------------------------------------
 
     def terminate(self) -> None:
-        """Send TERM to the process and its descendants."""
+        """Send SIGTERM to the process and its descendants."""
         self._supervisor.terminate(self.name)
 
     def kill(self) -> None:
@@ -116,15 +119,15 @@ class TaskProcess:
         self._supervisor.kill(self.name)
 
     def check_memory(self, limit_bytes: int) -> None:
-        """Kill the process and its descendants if together they use more than `limit_bytes` now."""
+        """Kill the process and its descendants if their combined memory usage currently exceeds `limit_bytes`."""
         self._supervisor.check_memory(self.name, limit_bytes)
 
     def read_rest(self) -> None:
-        """Read the answers that the process has sent before it ended."""
+        """Read any remaining replies that the process sent before it exited."""
         for pipe in self._pipes:
             pipe.read_rest()
 
     def close(self) -> None:
-        """Close the connections, after the process has ended."""
+        """Close the connections once the process has exited."""
         self._process_ends.close()
         self._worker_ends.close()

@@ -1,8 +1,8 @@
-"""Chooses where a worker without the system service keeps the directories of its tasks.
+"""Chooses where a worker without the system service stores its task directories.
 
 A user's state directory has the host name in its path, but programs that resume compare the real path of their
-directory. So tasks live next to it, at a path that is the same on every machine, unless another machine could use that
-directory too.
+directory. Task directories therefore live next to it, at a path that is the same on every machine, unless another
+machine could share that directory.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from taskd.worker.supervisor.workdirs import remove_contents
 
 
 def task_root(worker_directory: Path) -> Path:
-    """The directory for a new supervisor. Call this only while none runs, because it may move kept directories.
+    """Return the task root for a new supervisor, or `worker_directory` on error or on a shared home.
 
-    After an error, or on a shared home, the result is `worker_directory` itself.
+    Call this only while no supervisor is running, because it may move retained directories.
     """
     state = worker_directory.parent
     if not paths.is_of_host(str(state)):
@@ -33,9 +33,9 @@ def task_root(worker_directory: Path) -> Path:
 
 
 def _claim(root: Path, link: Path) -> bool:
-    """Create the link, unless the file system is shared or the worker of another host already has one.
+    """Claim `root` by creating the symlink, unless the file system is shared or another host has claimed it.
 
-    The link is created before the check, so of two hosts that race, at least one sees the other.
+    The link is created before the check, so if two hosts race, at least one sees the other.
     """
     try:
         device = link.parent.stat().st_dev
@@ -52,9 +52,9 @@ def _claim(root: Path, link: Path) -> bool:
 
 
 def _move_kept_directories(old: Path, root: Path) -> None:
-    """Move what an earlier version has kept in the worker's state directory. Idempotent. Raises OSError.
+    """Move the task directories that an older version stored in `old_root`. Idempotent. Raises OSError.
 
-    The cache is dropped instead, because Python environments contain their own path.
+    The cache is deleted rather than moved, because Python environments embed their own path.
     """
     root.mkdir(mode=0o700, exist_ok=True)
     for name in ("tasks.holders", "tasks.index", "tasks"):

@@ -1,1 +1,1 @@
-"""What a worker decides: when attempts start and end, and what it reports."""
+"""The worker's state machine: decides when attempts start and stop, and what to report."""

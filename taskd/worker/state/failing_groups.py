@@ -1,7 +1,7 @@
-"""Holds back a task group that keeps failing on this worker, until the leader has acknowledged the failures.
+"""Holds back a task group that keeps failing on this worker until the leader acknowledges the failures.
 
-The leader's circuit breaker decides what follows, but it reacts some milliseconds late. A broken service could fail
-hundreds of prefetched calls in that time.
+The leader's circuit breaker makes the actual decision, but it reacts a few milliseconds late. A broken service could
+fail hundreds of prefetched calls in that time.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
 
-GROUPS_MAX = 1000  # Beyond this, the least recently failed group is forgotten.
+GROUPS_MAX = 1000  # Beyond this, the least recently failed group is dropped.
 _OK = Outcome.OK  # Enum lookups are slow.
 
 
 class FailingGroups:
-    """The consecutive failures of each task group on one worker."""
+    """Tracks the consecutive failures of each task group on one worker."""
 
     def __init__(self) -> None:
         self._failures: dict[GroupKey, int] = {}
         self._held_by: dict[GroupKey, AttemptKey] = {}
 
     def on_ended(self, ended: AttemptEnded, spec: TaskSpec) -> None:
-        """Count an outcome. A 503 holds the group back, and so does the failure that reaches the threshold."""
+        """Count an outcome, and hold the group back after a 503 or on reaching FAILURE_THRESHOLD."""
         group = group_of(ended.key.task_id, spec)
         if ended.outcome == _OK:
             self._failures.pop(group, None)
@@ -41,7 +41,7 @@ class FailingGroups:
     def held(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
         """Return the groups that must not start now.
 
-        Failures from other terms do not count, because the leader of `term` may never learn of their tasks.
+        Failures from other terms do not count, because the leader of `term` may never see their tasks.
         """
         if self._held_by:
             self._held_by = {

@@ -1,7 +1,7 @@
-"""Measures for how long each attempt has made no progress, while it is not running its own code.
+"""Stall detection: measures how long each attempt has made no progress while not running its own code.
 
-This is the one check for all phases and all types of tasks. It knows no causes: a runner only reports a number that
-grows (docs/decisions/0068-health-checks-and-stall-detection.md).
+This single check covers all phases and task types. It is agnostic to causes: runners only report an increasing activity
+counter (docs/decisions/0068-health-checks-and-stall-detection.md).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from taskd.protocol.messages import AttemptProgress
 from taskd.util.formats.limits import BUILT_IN_TYPES
 from taskd.worker.state.begun_attempt import BegunAttempt
 
-# Checks are counted instead of time, so a machine that was suspended does not find all its attempts idle.
+# Count checks rather than elapsed time, so that a suspend does not make every attempt look idle.
 IDLE_CHECK_S = 5
 
 _HANDLER_PROCESSES = ("", "handler processes")
@@ -23,12 +23,12 @@ NO_PROCESS = AttemptProgress(None, "waits for a process to run it", "starting")
 
 
 def count_idle_time(attempts: Collection[BegunAttempt]) -> bool:
-    """Update `idle_s` in the progress of these attempts. To be called every IDLE_CHECK_S. Returns whether any changed.
+    """Update each attempt's `idle_s`, and return whether any changed. Call this every IDLE_CHECK_S.
 
-    An attempt is not idle while an attempt that it may be waiting for makes progress. That is one in the same line,
-    which was already there when this attempt last advanced. So later attempts cannot hide one that hangs.
+    An attempt is not idle while one that it may be waiting for makes progress: an attempt in the same wait queue that
+    was already launched when this one last advanced. Later attempts therefore cannot mask a hung one.
     """
-    first_active: dict[tuple[str, str], float] = {}  # for each line, when its oldest active attempt was begun
+    first_active: dict[tuple[str, str], float] = {}  # launch time of the oldest active attempt per wait queue
     for attempt in attempts:
         if attempt.has_advanced or not attempt.phase:
             line = _line_of(attempt)
@@ -47,10 +47,10 @@ def count_idle_time(attempts: Collection[BegunAttempt]) -> bool:
 
 
 def _line_of(attempt: BegunAttempt) -> tuple[str, str]:
-    """A key for the line in which an attempt may be waiting behind other attempts.
+    """Return a key shared by attempts that may be waiting for each other.
 
-    Calls of handlers wait for the handler processes. Otherwise, the attempts of one owner in the same phase form a
-    line, because they share downloads, uploads and the cache.
+    Handler calls all wait for the handler processes. Other attempts are grouped by owner and phase, because they share
+    downloads, uploads and the cache.
     """
     if attempt.spec.type not in BUILT_IN_TYPES and attempt.phase in ("", "starting"):
         return _HANDLER_PROCESSES

@@ -1,8 +1,8 @@
-"""When a worker reports starts and outcomes to the leader, and in which messages.
+"""Batches a worker's reports of starts and outcomes to the leader.
 
-A worker with a backlog batches its reports. No slot is idle meanwhile, and each report costs the leader a commit. The
-start of an attempt that finishes within the same batch is omitted, because its outcome has the start time. The journal
-is never delayed.
+A worker with a backlog batches its reports, because each report costs the leader a commit and no slot sits idle in the
+meantime. The start of an attempt that finishes within the same batch is omitted, since its outcome includes the start
+time. Journal writes are never delayed.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from taskd.core.batches import batches
 from taskd.protocol.messages import ATTEMPTS_MAX, AttemptEnded, AttemptKey, Finished
 
-REPORT_S = 0.1  # The minimum time between two batches, and so the longest delay of a report.
-# Reports are batched while more attempts wait than this factor times the unreported outcomes, plus one for each slot.
+REPORT_S = 0.1  # Minimum interval between batches, and thus the maximum delay of a report.
+# Batch reports while waiting attempts > BACKLOG_FACTOR * unreported outcomes + slots.
 BACKLOG_FACTOR = 2
 FINISHED_BYTES_MAX = 4 << 20  # Bytes of reports in one Finished message, well below the size limit of a frame.
 
@@ -39,14 +39,14 @@ class ReportBatch:
         self._reported_at = now - REPORT_S
 
     def forget(self) -> None:
-        """Empty the batch, because the caller reports all starts and outcomes itself."""
+        """Discard the batch, for example when the caller reports all starts and outcomes itself."""
         self._started = {}
         self._ended = []
 
     def due_at(self, waiting: int, slots: int) -> float | None:
-        """When to report, given how many attempts wait to start on this worker. None if the batch is empty.
+        """Return when to send the batch, or None if it is empty.
 
-        The result is 0, which means at once, if the worker is about to run out of attempts.
+        Returns 0 (immediately) if `waiting_count` shows that the worker is about to run out of attempts.
         """
         if not self._started and not self._ended:
             return None
@@ -54,7 +54,7 @@ class ReportBatch:
         return self._reported_at + REPORT_S if has_backlog else 0.0
 
     def take(self, now: float) -> tuple[list[AttemptKey], list[AttemptEnded]]:
-        """Empty the batch, and return the attempts that have started and still run, and the outcomes."""
+        """Clear the batch and return (started attempts that are still running, outcomes)."""
         reports = list(self._started), self._ended
         self.forget()
         self._reported_at = now
@@ -62,5 +62,5 @@ class ReportBatch:
 
 
 def finished_messages(ended: list[AttemptEnded]) -> Iterator[Finished]:
-    """Outcomes as messages, none much larger than FINISHED_BYTES_MAX or longer than ATTEMPTS_MAX."""
+    """Split outcomes into messages of at most ATTEMPTS_MAX attempts and about FINISHED_BYTES_MAX."""
     return map(Finished, batches(ended, lambda attempt: len(attempt.report), FINISHED_BYTES_MAX, ATTEMPTS_MAX))

@@ -1,9 +1,10 @@
-"""A worker's run queue: the waiting attempts in order, and which of them fit next to the running attempts.
+"""A worker's run queue: the waiting attempts, in order, and which of them fit alongside the running ones.
 
-Most attempts take a whole slot. Two kinds of handler calls take only *parts* of a shared slot (tasks/slots.py):
-*concurrent* calls of an async handler, and *short* calls, which queue up inside one process.
+Most attempts take a whole slot. Two kinds of handler calls take only parts of a shared slot (tasks/slots.py):
+concurrent calls of an async handler, and short calls, which queue up inside one process.
 
-The run queue also enforces each service's `max_concurrent`, so that limit holds whichever leader sent the calls.
+The run queue also enforces each service's `max_concurrent`, so the limit holds regardless of which leader sent the
+calls.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ class Allocation(Struct, frozen=True, gc=False):
     """The resources of a running attempt: `amounts`, and either a whole slot or `parts` of a shared slot."""
 
     amounts: dict[str, int]
-    parts: int  # 0: a slot of its own
+    parts: int  # 0 means a whole slot
     is_notify: bool = False  # A `notify` task takes no slot.
     is_exclusive: bool = False
-    is_concurrent: bool = False  # Concurrent calls and short calls have different processes, and so different slots.
-    service: str = ""  # the name of the service whose capacity the call takes
+    is_concurrent: bool = False  # Concurrent and short calls use separate processes, and thus separate slots.
+    service: str = ""  # the service whose concurrency limit the call counts against
 
 
 Startable = tuple[AttemptKey, TaskSpec, Allocation]
@@ -50,7 +51,7 @@ _NOTIFYING = Allocation({}, parts=0, is_notify=True)
 
 
 class RunQueue:
-    """Waiting attempts in the order in which the leader has sent them, and the amounts in use."""
+    """The waiting attempts, in the order the leader sent them, and the resources in use."""
 
     def __init__(self, offer: Offer) -> None:
         self._device_holders: dict[AttemptKey, _DeviceHolder] = {}
@@ -59,19 +60,19 @@ class RunQueue:
         self._waiting: deque[AttemptKey] = deque()
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
-        # By service: the calls that found it at capacity. They leave `_waiting`, to avoid head-of-line blocking.
+        # Calls whose service was at capacity, by service. They leave `_waiting` to avoid head-of-line blocking.
         self._throttled: dict[str, deque[AttemptKey]] = {}
         self._open_calls: Counter[str] = Counter()  # by service
-        self._notifying = 0  # the running `notify` attempts
+        self._notifying = 0
         self._exclusive_count = 0
         self._used: Counter[str] = Counter()
-        self._sharing_count = 0  # the running calls that share slots
-        self._short_parts = 0  # the parts of slots that short calls take
+        self._sharing_count = 0  # running calls in shared slots
+        self._short_parts = 0  # slot parts taken by short calls
         self._concurrent_parts = 0
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
     def set_offer(self, offer: Offer) -> None:
-        """Apply a new offer of this worker: its slots, resources, handlers and services."""
+        """Apply the worker's new offer: its slots, resources, handlers and services."""
         self.offer = offer
         self._handler_types = frozenset(handler.type for handler in offer.handlers)
         self._services = offer.services_by_type()
@@ -93,7 +94,7 @@ class RunQueue:
 
     @property
     def has_throttled_calls(self) -> bool:
-        """Whether calls wait because their service is at capacity."""
+        """Whether any calls are waiting because their service is at capacity."""
         return bool(self._throttled)
 
     def specs(self) -> dict[AttemptKey, TaskSpec]:
@@ -107,26 +108,26 @@ class RunQueue:
             self._waiting.append(key)
 
     def _with_whole_worker(self, spec: TaskSpec) -> TaskSpec:
-        """The spec of an exclusive task, changed to ask for all CPUs and GPUs of this worker."""
+        """Return the spec of an exclusive task, modified to request all of this worker's CPUs and GPUs."""
         whole = {name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount}
         return replace(spec, resources=spec.resources | whole)
 
     def returning_files(self, owners: Container[str]) -> list[AttemptKey]:
-        """The waiting attempts of these owners that have `fetch`."""
+        """Return the waiting attempts of `owners` that upload result files."""
         return [key for key, spec in self._specs.items() if spec.owner in owners and spec.returns_files]
 
     def of_groups(self, groups: Container[GroupKey]) -> list[AttemptKey]:
-        """The waiting attempts that belong to these task groups."""
+        """Return the waiting attempts that belong to `groups`."""
         return [key for key, spec in self._specs.items() if group_of(key.task_id, spec) in groups]
 
     def discard(self, key: AttemptKey) -> None:
-        """Forget an attempt, if it waits."""
+        """Remove an attempt from the queue, if present."""
         self._specs.pop(key, None)
 
     # -- Running -------------------------------------------------------------------------------------------------------
 
     def resume(self, key: AttemptKey, spec: TaskSpec) -> Allocation:
-        """Count an attempt that runs already, whether it fits or not: the offer may have become smaller."""
+        """Account for an already running attempt, even if it no longer fits because the offer has shrunk."""
         if spec.type == NOTIFY:
             self._notifying += 1
             return _NOTIFYING
@@ -138,7 +139,7 @@ class RunQueue:
         return Allocation(amounts, parts=0, is_exclusive=spec.exclusive)
 
     def release(self, key: AttemptKey, allocation: Allocation) -> None:
-        """Free the slot and the resources of an attempt whose processes have ended."""
+        """Free the slot and resources of an attempt whose processes have exited."""
         self._notifying -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
         for name, amount in allocation.amounts.items():
@@ -160,7 +161,7 @@ class RunQueue:
             self._hold_devices(key, holder.amounts, holder.devices | {"gpus": names})
 
     def held_devices(self) -> tuple[AttemptDevices, ...]:
-        """The devices of the running attempts."""
+        """Return the devices held by each running attempt."""
         return tuple(AttemptDevices(key, holder.devices) for key, holder in self._device_holders.items())
 
     def _hold_devices(self, key: AttemptKey, amounts: dict[str, int], devices: DeviceNames) -> None:
@@ -177,16 +178,16 @@ class RunQueue:
             self._short_parts += sign * allocation.parts
 
     def record_duration(self, type: str, duration_s: float) -> None:
-        """Learn how long calls of a handler take."""
+        """Update the moving average of a handler's call duration."""
         if type in self._handler_types:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
     def take_fitting(self, running: int) -> list[Startable]:
-        """Take the waiting attempts that fit next to `running` other attempts, in order.
+        """Dequeue, in order, the waiting attempts that fit alongside `running_count` running attempts.
 
-        Smaller attempts may pass an attempt that does not fit. That attempt does not wait long, because the leader
-        sends no more than fits. The returned specs name each attempt's devices in their environment.
+        Smaller attempts may overtake one that does not fit. It does not wait long, because the leader sends no more
+        than fits. The returned specs list each attempt's devices in their environment.
         """
         fitting: list[Startable] = []
         running -= self._notifying
@@ -210,7 +211,7 @@ class RunQueue:
             key = waiting[0]
             spec = specs.get(key)
             if spec is None:
-                waiting.popleft()  # The attempt was cancelled or given back.
+                waiting.popleft()  # The attempt was cancelled or requeued.
                 continue
             service = self._services.get(spec.type)
             if service is not None and 0 < service.max_concurrent <= self._open_calls[service.name]:
@@ -237,7 +238,7 @@ class RunQueue:
                     continue
                 if devices:
                     self._hold_devices(key, amounts, devices)
-                    if service is None and spec.type != "http":  # A call has no environment to receive them.
+                    if service is None and spec.type != "http":  # HTTP calls have no environment variables.
                         spec = _with_devices(spec, devices)
             del specs[key]
             for name, amount in amounts.items():
@@ -259,20 +260,20 @@ class RunQueue:
         return fitting
 
     def default_timeout_s(self, type: str) -> float:
-        """The time limit for a task of this type that sets none; 0: none."""
+        """Return the time limit for a task of this type that sets none, or 0 for no limit."""
         if (service := self._services.get(type)) is not None:
             return service.timeout_s
         return SERVICE_TIMEOUT_S if type == "http" else 0.0
 
     def _may_start(self, spec: TaskSpec) -> bool:
-        """Whether exclusive tasks allow this start. Nothing starts next to one, and none starts next to shared slots.
+        """Whether `spec` can start: nothing starts alongside an exclusive task, and none alongside shared slots.
 
-        Counting CPUs would not be enough, because calls in shared slots take none.
+        Counting CPUs is not enough, because calls in shared slots reserve none.
         """
         return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
     def _take_notifications(self) -> Iterator[Startable]:
-        """Take as many waiting `notify` attempts as may run at once. They need no slot, but the worker must be open."""
+        """Dequeue `notify` attempts up to NOTIFYING_MAX. They need no slot, but the worker must be available."""
         while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:
             key = self._notifications.popleft()
             if (spec := self._specs.pop(key, None)) is not None:
@@ -280,9 +281,9 @@ class RunQueue:
                 yield key, spec, _NOTIFYING
 
     def _parts_of_short_call(self, type: str) -> int:
-        """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot.
+        """Return how many parts of a shared slot a call takes, or 0 if it takes a whole slot.
 
-        The parts are proportional to the mean duration of the handler, so that a full slot holds SHARED_WORK_S of work.
+        Parts are proportional to the handler's mean duration, so that a full slot holds SHARED_WORK_S of work.
         """
         mean_s = self._mean_s.get(type, 1.0)  # A handler that has never run counts as slow.
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
@@ -297,7 +298,10 @@ class RunQueue:
         return whole_slots + short_slots + concurrent_slots <= self.offer.slots
 
     def _needs_no_slot(self, spec: TaskSpec) -> bool:
-        """Under disk pressure the worker has no slots, but runs `taskd exec`. The leader limits the number."""
+        """Whether this is an exec task on a worker under disk pressure, which has no slots but still runs those.
+
+        The leader limits their number.
+        """
         return spec.exec_of is not None and self.offer.closed_by == "disk"
 
     def could_run(self, spec: TaskSpec) -> bool:
@@ -309,11 +313,11 @@ class RunQueue:
         return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
 
     def _amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
-        """The resources that an attempt takes. Short calls queue inside their processes, and take none by default."""
+        """Return the resources to reserve. Short calls queue inside their processes and reserve none by default."""
         if is_short and not spec.resources:
             return {}
         amounts = {name: amount for name, amount in spec.resources.items() if amount > 0}
-        if "cpus" not in amounts and self.offer.slots:  # A closed worker has no slots, but resumes its attempts.
+        if "cpus" not in amounts and self.offer.slots:  # An unavailable worker has no slots but still resumes attempts.
             amounts["cpus"] = self.offer.capacity.get("cpus", 0) // self.offer.slots
         return amounts
 

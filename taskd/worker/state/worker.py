@@ -1,11 +1,10 @@
-"""The worker: queues the attempts that it receives, starts those that fit, and keeps outcomes until acknowledged.
+"""The worker role: queues incoming attempts, starts those that fit, and retains outcomes until acknowledged.
 
-The worker obeys one leader at a time: the leader with the greatest term that it has seen. Without a leader, the worker
-continues to run its attempts.
+The worker follows one leader at a time: the one with the highest term it has seen. Without a leader, it keeps running
+its attempts.
 
-The worker's *offer* lists its slots, resources and handlers. To *give back* an attempt is to end it unstarted, so that
-the leader places the task again. A *delivery* is an attempt whose command has ended, and whose result files are still
-being uploaded.
+Requeuing an attempt means finishing it unstarted, so that the leader places the task again. A delivery is an attempt
+whose command has exited but whose result files are still being uploaded.
 """
 
 from __future__ import annotations
@@ -52,17 +51,17 @@ from taskd.worker.state.run_queue import RunQueue
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0
-# Changes of services are coalesced, because users can cause them, and a leader disconnects a worker that floods it.
+# Service changes are coalesced because users can trigger them, and the leader disconnects workers that flood it.
 SERVICES_OFFER_GAP_S = 0.01
-PREEMPTION_GRACE_S_MAX = 600.0  # Somebody else may be waiting, so the owner of a task cannot choose any time.
-PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
+PREEMPTION_GRACE_S_MAX = 600.0  # Another user may be waiting, so a task's owner cannot choose an arbitrary delay.
+PROGRESS_S = 1.0  # Interval between progress messages.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
-# A second cancel ends the grace period, if it comes this long after TERM. Programs repeat cancels sooner.
+# A second cancel cuts the grace period short if it arrives this long after SIGTERM. Scripts retry sooner.
 REPEATED_CANCEL_S = 10.0
-INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
-# How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
+INTERRUPTED_S = 2.0  # Delay from SIGTERM to SIGKILL for a call that outlasts the shutdown grace period.
+# How long a restart waits for interrupted calls after the grace period. They die with the worker regardless.
 RESTART_S = INTERRUPTED_S + 1.0
 DELIVERIES_WAIT = ErrorInfo(
     "DeliveriesWait", "earlier results of its owner have not been uploaded from this worker yet"
@@ -81,39 +80,41 @@ class Worker:
         self.offer = self._trimmed_offer(offer)
         self.utc = utc
         self._awake = awake
-        self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
+        self.term: msg.Term | None = None  # the highest term that this worker has followed
         self.leader: int | None = None
         self.is_stopping = False
-        self._keeps_tasks = False  # commands keep running during the stop, which is a restart
-        self._hurried_because = ""  # why the stop does not wait for files
+        self._keeps_tasks = False  # this stop is a restart, so commands keep running
+        self._hurried_because = ""  # why the stop does not wait for result uploads
         self._is_registered = False
         self._offered_at = -inf
-        self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
-        # The outcomes that were unacknowledged when the last inventory was sent.
+        self._schedulers: dict[int, None] = {}  # node IDs of the connected schedulers
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
         self._failing_groups = FailingGroups()
         self._running: dict[msg.AttemptKey, BegunAttempt] = {}
-        self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}  # those of `_running` that have left their slots
+        # The subset of `_running` that has released its slots.
+        self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
-        self._newest_attempt: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
-        # By kind: timeout, stop, grace (after TERM).
+        self._newest_attempt: msg.AttemptKey | None = None  # the last attempt received from any leader
+        # Deadline kinds: timeout, stop, grace (after SIGTERM).
         self._attempt_deadlines: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()
         self._timers: Deadlines[str] = Deadlines()
-        self._newly_started: dict[msg.AttemptKey, None] = {}  # in this turn, or with a change that the leader needs
+        self._newly_started: dict[msg.AttemptKey, None] = {}  # started this tick, or changed in a way the leader needs
         self._has_progress = False  # some progress has not yet been sent to the leader
         self._term_proof = b""  # the leader's signature of our term, which schedulers require from workers
-        self._newly_ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
+        self._newly_ended: list[msg.AttemptEnded] = []  # attempts that finished this tick
         self._report_batch = ReportBatch()
         self._newly_acknowledged: list[msg.AttemptKey] = []
 
-    # -- The leader ----------------------------------------------------------------------------------------------------
+    # -- Leader tracking -----------------------------------------------------------------------------------------------
 
     def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
-        """Restore the previous process's state: commands keep running, other attempts are lost, and unacknowledged
-        outcomes must still be reported."""
+        """Restore the previous process's state from the journal.
+
+        Commands keep running, other attempts are lost, and unacknowledged outcomes must still be reported.
+        """
         self.term = event.term
         self._term_proof = event.proof
         self._newest_attempt = event.newest
@@ -135,9 +136,9 @@ class Worker:
                 self._record_outcome(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
-        """Handle a scheduler's report of who leads. If the sender itself is a new leader, follow it and register there.
+        """Handle a scheduler's report of who leads. If the sender is a new leader, follow it and register.
 
-        A stale or impossible term is refused. If our leader reports that it no longer leads, we have no leader.
+        Stale or implausible terms are rejected. If our leader reports that it has stepped down, we have no leader.
         """
         term = message.term
         if term is None or term.node_id != sender:
@@ -145,7 +146,7 @@ class Worker:
                 self._lose_leader()
             return
         if self.term is not None and term.rank() < self.term.rank():
-            # Let the scheduler know why we do not obey it. Its disk may be new or restored, with a very old epoch.
+            # Tell the scheduler why we do not follow it. Its disk may be new or restored, with a very old epoch.
             self._log("warning", "term refused: this worker follows a newer leader", peer=sender, epoch=term.epoch)
             self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._term_proof)))
             return
@@ -154,11 +155,11 @@ class Worker:
             self._log("error", "term refused: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
             return
         if sender == self.leader and term == self.term:
-            if message.proof != self._term_proof:  # The cluster key has been replaced meanwhile.
+            if message.proof != self._term_proof:  # The cluster key has been rotated.
                 self._term_proof = message.proof
                 self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
                 self._notify_schedulers()
-            return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
+            return  # A duplicate. A second Register could race with attempts sent in response to the first.
         self.term = term
         self.leader = sender
         self._term_proof = message.proof
@@ -170,12 +171,12 @@ class Worker:
         self._register(sender, term, now)
 
     def _register(self, leader: int, term: msg.Term, now: float) -> None:
-        """Send a new leader our offer, the attempts that we hold, and those whose end is not acknowledged."""
+        """Send a new leader our offer, the attempts we hold, and those with unacknowledged outcomes."""
         held = (*self._running, *self._run_queue)
         unacknowledged = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
-        # Two leaders that do not know of each other can together send us more than ATTEMPTS_MAX attempts.
+        # Two leaders that are unaware of each other can together send us more than ATTEMPTS_MAX attempts.
         for key in held[msg.ATTEMPTS_MAX :]:
-            self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
+            self._run_queue.discard(key)  # The leader reruns attempts omitted from Register elsewhere.
         held = held[: msg.ATTEMPTS_MAX]
         adoptable = tuple(
             msg.AdoptableCommand(key, running.ran_s(self._awake(now)))
@@ -195,7 +196,7 @@ class Worker:
         self._effects.append(Send(leader, register))
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
-        """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
+        """Send the leader that accepted our registration the starts, usage and outcomes that it missed."""
         if sender != self.leader or message.term != self.term:
             return
         self._is_registered = True
@@ -203,7 +204,7 @@ class Worker:
         self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
         self._send_usage()
         self._report_batch.forget()
-        fresh = {ended.key for ended in self._newly_ended}  # These are sent at the end of the turn.
+        fresh = {ended.key for ended in self._newly_ended}  # Sent at the end of this tick.
         self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
         self._timers.set("inventory", now + INVENTORY_S)
 
@@ -214,7 +215,7 @@ class Worker:
             self._effects.append(Send(event.node.node_id, self._leading_message))
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Handle the news that another live node has our id: exit, or only log an error if we already have a leader."""
+        """Handle a duplicate node ID: exit, or just log an error if we already have a leader."""
         if "scheduler" in self.node.roles:
             return  # The scheduler role handles the collision.
         reason = event.text(self.node.node_id)
@@ -224,7 +225,7 @@ class Worker:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
-        """A connection is closed. Without a leader, attempts keep running and their outcomes wait."""
+        """Handle a closed connection. Without a leader, attempts keep running and their outcomes are retained."""
         self._schedulers.pop(event.node_id, None)
         if event.node_id == self.leader:
             self._lose_leader()
@@ -237,7 +238,7 @@ class Worker:
         self._notify_schedulers()
 
     def _notify_schedulers(self) -> None:
-        """Report which leader we follow, so that a scheduler that cannot reach the leader knows that a leader exists.
+        """Tell the schedulers which leader we follow, so that one that cannot reach the leader knows it exists.
 
         On a node with both roles, only the scheduler role reports this.
         """
@@ -261,10 +262,10 @@ class Worker:
         """Whether a message comes from our current leader, in its current term."""
         return sender == self.leader and term == self.term
 
-    # -- The leader's requests -----------------------------------------------------------------------------------------
+    # -- Leader requests -----------------------------------------------------------------------------------------------
 
     def on_run(self, sender: int, message: msg.Run, now: float) -> None:
-        """Queue attempts. A known attempt is ignored, because the message is then a duplicate."""
+        """Queue the assigned attempts, ignoring duplicates."""
         if not self._is_from_leader(sender, message.term):
             return
         self._runs_seen += 1
@@ -287,7 +288,7 @@ class Worker:
             self._run_queue.add(key, spec)
 
     def on_cancel(self, sender: int, message: msg.Cancel, now: float) -> None:
-        """End these attempts. The files of a command are still delivered, unless the user cancels it again."""
+        """Cancel attempts. A command's result files are still uploaded unless the user cancels a second time."""
         if not self._is_from_leader(sender, message.term):
             return
         for key in message.keys:
@@ -300,10 +301,10 @@ class Worker:
                 is_impatient = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
                 self._terminate(key, now, 0.0 if is_impatient else running.spec.grace_s)
             elif key not in self._unacknowledged:
-                self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
+                self._give_back(key, now)  # The attempt is waiting or unknown; either way it will never run.
 
     def on_recall(self, sender: int, message: msg.Recall, now: float) -> None:
-        """Give back the attempts that have not started."""
+        """Requeue the recalled attempts that have not started."""
         if not self._is_from_leader(sender, message.term):
             return
         with_runners = []
@@ -338,9 +339,9 @@ class Worker:
             self._effects.append(CacheArchives(message.archives))
 
     def _give_back(self, key: msg.AttemptKey, now: float, obstacle: ErrorInfo | None = None) -> None:
-        """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged.
+        """Finish an unstarted attempt so that the leader requeues its task. The outcome is resent until acknowledged.
 
-        With an `obstacle`, the leader pauses before it sends such a task again.
+        With a `start_failure`, the leader backs off before sending such a task again.
         """
         self._run_queue.discard(key)
         self._report_batch.make_due(now)
@@ -352,9 +353,9 @@ class Worker:
             )
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
-        """These outcomes are recorded: forget them."""
-        # Do this first, because the acknowledgement lets failing works start again. The attempts that wait here were
-        # sent before the leader knew of the failures.
+        """Drop the outcomes that the leader has recorded."""
+        # Do this first, because the acknowledgment releases failing task groups. The attempts waiting here were sent
+        # before the leader saw the failures.
         self._give_back_failing(now)
         for key in message.keys:
             if self._unacknowledged.pop(key, None) is not None:
@@ -363,7 +364,7 @@ class Worker:
     # -- Task processes ------------------------------------------------------------------------------------------------
 
     def on_progressed(self, event: ev.Progressed, now: float) -> None:
-        """Record the starts, progress and ends that the runners report, and set the time limits of started calls."""
+        """Record the starts, progress and outcomes reported by the runners, and set the timeouts of started calls."""
         for started in map(bounded_start, event.started):
             running = self._running.get(started.key)
             if running is None:
@@ -373,7 +374,7 @@ class Worker:
             if started.progress is not None:
                 self._record_progress(started.key, running, started.progress, now)
             elif has_just_started and running.progress is not None:
-                running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
+                running.advance(msg.NO_PROGRESS, now)  # Setup is complete.
             if has_just_started:
                 running.started_utc = started.started_utc
                 running.started_awake_at = self._awake(now)
@@ -387,7 +388,7 @@ class Worker:
                 running.memory_bytes = started.memory_bytes or running.memory_bytes
                 if self._is_registered:
                     self._send_started([started.key])
-            # The shim of a command enforces its time limit, even while the worker is down.
+            # A command's time limit is enforced by its shim, even while the worker is down.
             if not running.timeout_s or running.spec.type == "command" or not running.started_utc:
                 continue
             if running.is_in_setup:
@@ -395,8 +396,7 @@ class Worker:
             elif was_in_setup:
                 self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s)
             elif has_just_started:
-                # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
-                # not.
+                # Runners report a start after a short delay. The delay counts as runtime, but a clock jump must not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
                 self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
@@ -409,8 +409,8 @@ class Worker:
     ) -> None:
         """Record an attempt's progress, and free its slot when its delivery begins.
 
-        The start of a delivery, and a change in whether the file store is full, are reported to the leader in this
-        turn, because they affect which tasks can start here. So is the start of its upload, which a client may follow.
+        Three changes are reported to the leader in this tick. The start of a delivery and a change in whether the file
+        store is full affect which tasks can start here, and a client may be following the start of an upload.
         """
         before = running.progress or msg.NO_PROGRESS
         is_new_delivery = progress.is_delivery and key not in self._deliveries
@@ -424,7 +424,7 @@ class Worker:
             self._report_batch.make_due(now)
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
-        """Free the resources and timers of an attempt that a runner has ended, and record its outcome."""
+        """Release the resources and timers of a finished attempt, and record its outcome."""
         key = ended.key
         running = self._running.pop(key, None)
         if running is None:
@@ -450,7 +450,7 @@ class Worker:
         self._newly_ended.append(ended)
 
     def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
-        """Send TERM, unless it was already sent. Send KILL after `grace_s`, or when an earlier grace period ends."""
+        """Send SIGTERM unless already sent, and schedule SIGKILL after `grace_s` unless it is already due sooner."""
         due = self._attempt_deadlines.get(("grace", key))
         if grace_s:
             grace_s += self._running[key].spec.term_delay_s
@@ -461,16 +461,16 @@ class Worker:
             self._attempt_deadlines.set(("grace", key), now + grace_s)
 
     def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
-        """End a running attempt so that it runs again. A command that has already ended keeps its outcome."""
+        """Stop a running attempt so that its task runs again. A command that has already exited keeps its outcome."""
         running = self._running[key]
         if not running.is_delivering:
             running.ends_as = running.ends_as or Outcome.PREEMPTED
         self._terminate(key, now, grace_s)
 
-    # -- The node ------------------------------------------------------------------------------------------------------
+    # -- Node events ---------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
-        """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
+        """Apply a new offer. All waiting attempts are requeued because they may no longer fit."""
         before = self.offer
         self.offer = self._trimmed_offer(event.offer)
         self._run_queue.set_offer(self.offer)
@@ -492,7 +492,7 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Offering(self.offer)))
 
     def _trimmed_offer(self, offer: msg.Offer) -> msg.Offer:
-        """The offer with as many of its handlers as fit into a message."""
+        """Return `offer` with as many of its handlers as fit in one message."""
         parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
         handlers = next(parts, ())
         if left_out := offer.handlers[len(handlers) :]:
@@ -514,10 +514,10 @@ class Worker:
             self._effects.append(Send(self.leader, self._usage))
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Give back waiting attempts, end commands, and let calls finish within the grace period.
+        """Requeue waiting attempts, stop commands, and let calls finish within the grace period.
 
-        The worker has stopped when the last outcome is acknowledged or the time is up. A restart keeps commands
-        running, and does not wait for acknowledgements.
+        The worker has stopped once the last outcome is acknowledged or the stop times out. A restart leaves commands
+        running and does not wait for acknowledgments.
         """
         # A second request counts only if it turns a restart into a stop.
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
@@ -540,11 +540,11 @@ class Worker:
         self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
 
     def longest_stop_grace_s(self, grace_s: float) -> float:
-        """The longest time until KILL, if the worker were stopped now with this grace period."""
+        """Return the longest delay until SIGKILL if the worker were stopped now with this grace period."""
         return max((it.spec.term_delay_s + it.stop_grace_s(grace_s) for it in self._running.values()), default=grace_s)
 
     def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
-        """Skip the rest of the grace period, and give up the files that have not arrived by then."""
+        """Force a stop: skip the rest of the grace period and abandon unfinished result uploads."""
         if not self.is_stopping:
             return
         self._hurried_because = self._hurried_because or event.reason
@@ -557,11 +557,11 @@ class Worker:
         return self._keeps_tasks and running.spec.type == "command"
 
     def assigned(self) -> dict[msg.AttemptKey, TaskSpec]:
-        """The attempts that run or wait here."""
+        """Return the attempts that are running or waiting on this worker."""
         return self._run_queue.specs() | {key: running.spec for key, running in self._running.items()}
 
     def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
-        """The attempts whose files a stop waits for, each with its progress."""
+        """Return the progress of each result upload that a stop must wait for."""
         awaited = {}
         for key, running in self._running.items():
             if running.progress is not None and running.is_delivering and not self._survives_restart(running):
@@ -591,12 +591,11 @@ class Worker:
         return len(self._unacknowledged)
 
     def next_deadline(self) -> float | None:
-        """When on_ticked has something to do, monotonic."""
+        """Return the monotonic time at which `on_ticked` next has work to do."""
         return earliest(self._attempt_deadlines.next(), self._timers.next())
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
-        """Stop or kill the attempts whose time is up, and run the periodic inventory and the check for idle
-        attempts."""
+        """Handle expired attempt deadlines, and run the periodic inventory and stall checks."""
         for kind, key in self._attempt_deadlines.pop_due(now):
             running = self._running.get(key)
             if running is None:
@@ -614,7 +613,7 @@ class Worker:
                 self._end_stalled_attempts()
 
     def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: BegunAttempt, now: float) -> None:
-        """Stop an attempt at its timeout, or because this worker stops. After its grace period, end it by force."""
+        """Terminate an attempt on timeout or worker shutdown, or kill it once its grace period expires."""
         if kind == "timeout":
             running.ends_as = Outcome.TIMEOUT
             self._terminate(key, now, running.spec.grace_s)
@@ -626,9 +625,9 @@ class Worker:
             self._effects.append(Kill(key))
 
     def _send_inventory(self, leader: int) -> None:
-        """List all our attempts to the leader, so that it notices attempts that only one side knows."""
+        """Send the leader all our attempt keys, so that it can detect attempts known to only one side."""
         keys = (*self._running, *self._run_queue, *self._unacknowledged)
-        if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count attempts that are omitted as lost.
+        if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count omitted attempts as lost.
             self._effects.append(Send(leader, msg.Inventory(self._runs_seen, keys)))
 
     def _end_stalled_attempts(self) -> None:
@@ -643,8 +642,10 @@ class Worker:
                 self._effects.append(Kill(key))
 
     def _send_again(self) -> None:
-        """Resend outcomes that were already unacknowledged at the last inventory. The leader may know their tasks
-        now."""
+        """Resend outcomes that were already unacknowledged at the last inventory.
+
+        The leader may have learned of their tasks since then.
+        """
         before = self._unacknowledged_before
         unacknowledged = self._unacknowledged
         again = [ended for key, ended in unacknowledged.items() if key in before]
@@ -653,7 +654,7 @@ class Worker:
         self._unacknowledged_before = dict.fromkeys(unacknowledged)
 
     def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
-        """Send the leader the start time and progress of these attempts; `with_copies` adds their checkpoint status."""
+        """Send the leader the start time, progress and, optionally, snapshot status of these attempts."""
         assert self.leader is not None
         started = [(key, self._running[key]) for key in keys]
         attempts = tuple(
@@ -670,7 +671,7 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
     def end_turn(self, now: float) -> list[Effect]:
-        """At the end of a turn: start what fits, and journal and report what has started or ended."""
+        """Finish a tick: launch attempts that fit, journal and report changes, and return the pending effects."""
         if self._newly_started:
             self._effects.append(WriteJournal(term=None, begun=list(self._newly_started), ended=[], acknowledged=[]))
         if self._has_progress and self._is_registered and self._timers.get("progress") is None:
@@ -710,15 +711,15 @@ class Worker:
         return self._run_queue.held_devices()[: msg.ATTEMPTS_MAX]
 
     def _give_back_failing(self, now: float) -> None:
-        """Give back the waiting attempts of each sweep or handler that keeps failing here (see failing_groups.py)."""
+        """Requeue the waiting attempts of task groups that keep failing here (see failing_groups.py)."""
         if groups := self._failing_groups.held(self._unacknowledged, self.term):
             for key in self._run_queue.of_groups(groups):
                 self._give_back(key, now)
 
     def _give_back_beyond_bound(self, now: float) -> None:
-        """Give back the waiting attempts with `fetch` whose owner already has too many deliveries here.
+        """Requeue waiting attempts with `fetch` whose owner already has too many deliveries on this worker.
 
-        The leader applies the same bound, but may have sent these attempts before it heard of the deliveries.
+        The leader applies the same limit, but may have sent these attempts before it learned of the deliveries.
         """
         deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
         if owners := owners_at_bound(deliveries, self.offer.slots):
@@ -727,7 +728,7 @@ class Worker:
 
     def _send_reports(self, now: float) -> None:
         """Send the batch of reports if it is due. Otherwise set a timer for it."""
-        # Throttled calls start only as fast as the open calls finish, however many slots are free.
+        # Throttled calls start only as fast as in-flight calls finish, regardless of free slots.
         parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
         due = self._report_batch.due_at(len(self._run_queue), parallelism)
         if due is not None and now < due:

@@ -1,13 +1,13 @@
-"""The cache of a worker: directories that the tasks of one owner share, with unpacked data and Python environments.
+"""The worker's cache of unpacked data and Python environments, in directories shared by the tasks of one owner.
 
-This is the supervisor's side. It makes an empty directory for the user of a task, and removes those that no process
-uses. Shims fill the directories (shim/cached_directory.py). See docs/decisions/0071-project-environments.md.
+This is the supervisor's side: it creates empty directories owned by the task's user and removes unused ones. Shims fill
+them (shim/cached_directory.py), after which they are complete. See docs/decisions/0071-project-environments.md.
 
-When two versions of a data set have a part in common, its files are stored only once. The sizes of a version's parts
-are recorded in DIRECTORY.parts. That file is kept outside the directory, where tasks cannot change it.
+A data set is transferred as several archives, called parts. When two versions of a data set share a part, its files are
+stored only once. A version's part sizes are recorded in DIRECTORY.parts, outside the directory, where tasks cannot
+change them.
 
-A *part* is one of the archives in which a data set travels. A directory is *complete* once a shim has filled it. A
-*view* is a directory with hard links to cached data, at a path that is the same in each attempt of a task.
+A view is a directory of hard links to cached data, at a path that is the same for every attempt of a task.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from taskd.worker.supervisor.shim.cached_directory import recorded_usage
 from taskd.worker.supervisor.shim_pool import ShimKey
 from taskd.worker.supervisor.workdirs import Workdirs
 
-UNUSED_MAX = 500  # Directories that no process uses. Reading them takes about 15 ms.
+UNUSED_MAX = 500  # Limit on unused directories. Scanning this many takes about 15 ms.
 UNUSED_S_MAX = 30 * 86400.0
-# A task can record any size for its directories. With these bounds, their sum still fits into a message.
+# A task can record any size for its directories. These limits ensure that the sum still fits in a message.
 DIRECTORY_BYTES_MAX = 1 << 46
 DIRECTORY_INODES_MAX = 1 << 32
 _UV = "uv"
@@ -46,7 +46,7 @@ class _CachedDirectory(NamedTuple):
     used_utc: float
     path: str
     uid: int
-    sizes: dict[str, int]  # in bytes. Directories with the same key in here share those bytes.
+    sizes: dict[str, int]  # bytes by part; directories with the same part share those bytes
     is_data: bool
     is_complete: bool
     name: str
@@ -54,7 +54,7 @@ class _CachedDirectory(NamedTuple):
 
 
 class WorkerCache:
-    """The cache in `directory`, which is made when it is first needed. Methods raise OSError."""
+    """The cache in `directory`, which is created on first use. Methods raise OSError."""
 
     def __init__(self, directory: str, workdirs: Workdirs) -> None:
         self._directory = directory
@@ -64,9 +64,9 @@ class WorkerCache:
         self._views: dict[str, str] = {}  # the path of the view, by process
 
     def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
-        """Reserve the wanted directories for a process until `release`, and return their paths.
+        """Reserve the requested directories for a process until `release`, and return their paths.
 
-        Missing directories are created empty. If any has yet to be filled, the cache is trimmed to make room.
+        Missing directories are created empty. If any still needs to be filled, the cache is trimmed to free space.
         """
         paths = {key: self._path_of(key, shim) for key in wanted}
         if not paths:
@@ -74,7 +74,7 @@ class WorkerCache:
         self._in_use[process] = list(paths.values())
         if new := [path for path in paths.values() if not os.path.isdir(path)]:
             os.makedirs(self._directory, 0o711, exist_ok=True)
-            os.chmod(self._directory, 0o711)  # noqa: S103  # a task's user passes through to the owner's directories
+            os.chmod(self._directory, 0o711)  # noqa: S103 # task users must be able to traverse it
             for path in new:
                 _make_directory(path, shim)
         for key, sizes in wanted.items():
@@ -85,10 +85,11 @@ class WorkerCache:
         return paths
 
     def make_view(self, process: str, directory: str, shim: ShimKey) -> str:
-        """Create an empty view for a task with `resume`, and return its path. Call `acquire` first.
+        """Create an empty view for a `resume` task and return its path. Call `acquire` first.
 
-        Programs store resolved paths in their checkpoints. So this path depends only on the name of the task's private
-        directory, and leads to the present data in each attempt. `release` removes a view, or `trim` after a crash.
+        Programs store resolved paths in their checkpoints, so this path depends only on the name of the task's scratch
+        directory and leads to the current data in every attempt. `release` removes the view, or `trim` does after a
+        crash.
         """
         path = f"{self._directory}/data-{directory}"
         self._remove_view(path)
@@ -104,8 +105,8 @@ class WorkerCache:
     def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
         """Record the sizes of a directory's parts, by digest.
 
-        A size is 0 if the worker has only the part's unpacked files and not its archive. The size that another
-        directory has recorded for that part is then used.
+        A size is 0 if the worker has only the part's unpacked files and not its archive. In that case, use the size
+        that another directory recorded for the part.
         """
         directories = [] if all(sizes.values()) else self._directories()
         known = {digest: size for directory in directories for digest, size in directory.sizes.items() if size}
@@ -113,7 +114,7 @@ class WorkerCache:
             file.write(msgspec.json.encode({digest: size or known.get(digest, 0) for digest, size in sizes.items()}))
 
     def unpacked(self, parts: msg.DataParts) -> list[str]:
-        """The names of those `parts` that are already unpacked in a complete directory of the same owner."""
+        """Return the names of the `parts` that are already unpacked in a complete directory of the same owner."""
         complete = [directory for directory in self._directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
@@ -124,10 +125,10 @@ class WorkerCache:
         return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
-        """Map each part of the data that has yet to be unpacked to the owner's newest directory that already has it.
+        """Map each part that still needs unpacking to the owner's newest directory that already contains it.
 
-        The shim links the files from there instead of unpacking them. That directory is not reserved, so that an old
-        version of the data never keeps a new one from fitting.
+        The shim hard-links the files from there instead of unpacking them. That directory is not reserved, so that an
+        old version of the data never prevents a new one from fitting.
         """
         new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
         parts = {_digest(part, shim): part for sizes in new for part in sizes}
@@ -142,7 +143,7 @@ class WorkerCache:
         return paths
 
     def release(self, process: str) -> None:
-        """Record that a process has ended, and that its directories were in use until now."""
+        """Release the directories of an exited process, and update their last-use time."""
         for path in self._in_use.pop(process, ()):
             with contextlib.suppress(OSError):
                 os.utime(path)
@@ -153,7 +154,7 @@ class WorkerCache:
         return f"{self._directory}/{key.kind}-{_digest(key, shim)}"
 
     def uv(self) -> str:
-        """The path of a copy of uv. Users of tasks may have no access to the place where taskd is installed."""
+        """Copy uv into the cache if needed and return its path. Task users may be unable to read taskd's install."""
         path = f"{self._directory}/{_UV}"
         if not self._has_copied_uv or not os.path.exists(path):
             shutil.copyfile(find_uv(), f"{path}.new")
@@ -163,10 +164,10 @@ class WorkerCache:
         return path
 
     def trim(self, data_bytes_max: int) -> None:
-        """Remove unused directories, the least recently used first.
+        """Remove unused directories, least recently used first.
 
-        Data is removed while all data together exceeds `data_bytes_max`. Any directory is removed after UNUSED_S_MAX,
-        or beyond UNUSED_MAX. Data that a killed shim has left incomplete is always removed.
+        Data is removed while its total size exceeds `data_bytes_max`. Any directory is removed after UNUSED_S_MAX or
+        beyond UNUSED_MAX. Data left incomplete by a killed shim is always removed.
         """
         if not os.path.isdir(self._directory):
             return
@@ -175,7 +176,7 @@ class WorkerCache:
         unused = [directory for directory in directories if directory.name not in in_use]
         beyond_count_limit = {directory.path for directory in unused[:-UNUSED_MAX]}
 
-        # Directories share parts, and a part frees its bytes only with its last directory.
+        # Directories share parts, so a part's bytes are freed only when its last directory is removed.
         reference_counts = Counter(part for directory in directories for part in directory.sizes)
         data_sizes = {
             part: size for directory in directories if directory.is_data for part, size in directory.sizes.items()
@@ -221,7 +222,7 @@ class WorkerCache:
         return found
 
     def evict(self, items: Iterable[StoredItem]) -> None:
-        """Remove these directories, unless a process uses them by now."""
+        """Remove these directories, except any that a process has started using in the meantime."""
         names = {item.name for item in items} - self._names_in_use()
         if not names:
             return
@@ -250,9 +251,9 @@ def _make_directory(path: str, shim: ShimKey) -> None:
 
 
 def _digest(what: object, shim: ShimKey) -> str:
-    """Hash a cache key or the name of a part together with the shim's user and owner.
+    """Hash a cache key or part name together with the shim's user and owner.
 
-    So owners never share a directory or a part, even if their tasks run as the same user.
+    This ensures that owners never share a directory or a part, even if their tasks run as the same user.
     """
     return _hash(what, shim.user.uid, shim.owner, shim.origin)
 
@@ -267,7 +268,7 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     is_data = dir_entry.name.startswith("data-")
     sizes = _read_parts(dir_entry.path) if is_data else {}
     if not sizes:  # The whole directory counts as one part.
-        # Tasks can write the marker. Its size must not count towards the limit for data, which all owners share.
+        # Tasks can write the marker, so its size must not count toward the data limit, which all owners share.
         sizes = {dir_entry.name: recorded.size_bytes if recorded and not is_data else 0}
     return _CachedDirectory(
         # A task can set the mtime to the future, but not the ctime.
@@ -283,7 +284,7 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
 
 
 def _read_parts(path: str) -> dict[str, int]:
-    """The sizes of a directory's parts, by `_digest`. Empty if the file is missing or damaged."""
+    """Return the sizes of a directory's parts by digest, or {} if the parts file is missing or corrupt."""
     with contextlib.suppress(FileNotFoundError, ValueError), open(path + _PARTS_SUFFIX, "rb") as file:
         return msgspec.json.decode(file.read(), type=dict[str, int])
     return {}

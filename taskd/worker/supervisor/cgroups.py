@@ -1,18 +1,18 @@
-"""Control groups (cgroup v2) for tasks, where they are delegated.
+"""Manages the cgroups (v2) of tasks, where a subtree is delegated to taskd.
 
     daemon/             the supervisor
-    tasks/              limited to the machine's memory less a reserve
-        shim-PID/       a shim, and the attempt that it runs
-        shims/          the shims that have left their groups to large attempts: see shim/shim_group.py
-        attempt-NAME/   an attempt that asks for cpus, memory or a number of processes, or that has `resume`
+    tasks/              limited to the machine's memory minus a reserve
+        shim-PID/       a shim and the attempt it runs
+        shims/          shims that left their cgroups to large attempts: see shim/shim_group.py
+        attempt-NAME/   an attempt that requests cpus, memory or pids, or that has `resume`
 
-`memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
-becomes cpu.weight, so that a busy machine is shared in proportion to the requests. Unless cpus are shared, it also
-becomes cpu.max, which applies even when processors are idle. A task without requests stays in the group of its shim,
-because joining a group doubles the cost of a start.
+`memory` maps to memory.max (no swap; the whole task is killed together), and `pids` to pids.max. `cpus` maps to
+cpu.weight, so that a busy machine is shared in proportion to the requests. Unless CPUs are shared, it also maps to
+cpu.max, which applies even when CPUs are idle. A task without requests stays in its shim's cgroup, because joining a
+cgroup doubles the cost of a start.
 
-The first process joins the group of an attempt before it becomes the command, and the shim stays outside. Joining from
-outside would race with the first children of the command.
+The first process joins the attempt's cgroup before it execs the command, and the shim stays outside. Moving it in from
+outside would race with the command's first children.
 """
 
 from __future__ import annotations
@@ -36,26 +36,30 @@ _OUTSIDE_SHIMS = "shims"
 
 
 class Group:
-    """The group of one attempt, or of shims."""
+    """A cgroup for one attempt or for shims."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def open_for_joining(self) -> int:
-        """A descriptor to which a process writes "0" to join. The kernel checks the rights of the process that opened
-        it, so it works for any user. Raises OSError."""
+        """Open cgroup.procs, to which a process writes "0" to join. Raises OSError.
+
+        The kernel checks the permissions of the opener, so any user can use the descriptor.
+        """
         return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
 
     def open_freezer(self) -> int | None:
-        """A descriptor to which any user writes "1" to freeze the group. None before Linux 5.2. Raises OSError."""
+        """Open cgroup.freeze, to which any user can then write "1". Return None before Linux 5.2. Raises OSError."""
         try:
             return os.open(self.path / "cgroup.freeze", os.O_WRONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
 
     def open_oom_group(self) -> int:
-        """A descriptor to which any user writes "1", so that the kernel kills all of the group's processes together
-        when memory runs out. Needs the memory controller. Raises OSError."""
+        """Open memory.oom.group. Writing "1" makes the OOM killer kill all of the cgroup's processes together.
+
+        Any user can use the descriptor. Requires the memory controller. Raises OSError.
+        """
         return os.open(self.path / "memory.oom.group", os.O_WRONLY | os.O_CLOEXEC)
 
     def kill(self) -> None:
@@ -65,17 +69,17 @@ class Group:
             _write(self.path / "cgroup.kill", "1")
 
     def cpu_s(self) -> float:
-        """The CPU time of all processes in the group, including processes that were never waited for."""
+        """Return the CPU time of all processes in the cgroup, including any that were never waited for."""
         return _read_counters(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
 
     def remove(self) -> None:
         """Remove the group, which must be empty."""
-        with contextlib.suppress(OSError):  # The next supervisor removes groups that are left.
+        with contextlib.suppress(OSError):  # The next supervisor removes leftover cgroups.
             os.rmdir(self.path)
 
 
 class Cgroups:
-    """The delegated part of the tree, in which groups for attempts can be made."""
+    """The delegated cgroup subtree, in which cgroups for attempts are created."""
 
     def __init__(self, path: Path, controllers: frozenset[str]) -> None:
         self.path = path
@@ -84,7 +88,7 @@ class Cgroups:
     def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
         """Create the group of an attempt, with the limits that the available controllers can enforce.
 
-        `name` must be unique. With `cpus_are_shared`, the group may also use idle processors. Raises OSError.
+        `name` must be unique. With `cpus_are_shared`, the group may also use idle CPUs. Raises OSError.
         """
         if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
             raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
@@ -113,29 +117,29 @@ class Cgroups:
         return Group(self.path / f"{_SHIM_PREFIX}{pid}")
 
     def enter_as_shim(self) -> None:
-        """Move this process into a group of its own. Raises OSError."""
+        """Move this process into a dedicated shim cgroup. Raises OSError."""
         group = self.of_shim(os.getpid())
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
         _write(group.path / "cgroup.procs", "0")
 
     def outside_shims(self) -> Group:
-        """The group for shims that have left their own. Creates it if needed. Raises OSError."""
+        """Return the cgroup for shims that left their dedicated one, creating it if needed. Raises OSError."""
         group = Group(self.path / _OUTSIDE_SHIMS)
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
-        if "cpu" in self.controllers:  # They copy the output of many tasks, so the share of one is too little.
+        if "cpu" in self.controllers:  # These shims relay the output of many tasks, so one task's share is too small.
             _write(group.path / "cpu.weight", str(_CPU_WEIGHT_MAX))
         return group
 
     def remove_unused(self) -> None:
-        """Remove the groups of shims that have ended."""
+        """Remove the cgroups of shims that have exited."""
         for path in self.path.glob(f"{_SHIM_PREFIX}*"):
             if not os.path.exists(f"/proc/{path.name.removeprefix(_SHIM_PREFIX)}"):
                 Group(path).remove()
 
     def clear(self) -> None:
-        """Kill and remove the groups that an earlier supervisor left."""
+        """Kill and remove the attempt cgroups left by a previous supervisor."""
         for path in self.path.glob(f"{_PREFIX}*"):
             group = Group(path)
             group.kill()
@@ -146,9 +150,9 @@ def delegated(
     root: Path = Path("/sys/fs/cgroup"),
     membership: Path = Path("/proc/self/cgroup"),
 ) -> Cgroups | str:
-    """Prepare and return the part of the cgroup tree that this process may manage, or the reason why there is none.
+    """Set up and return the cgroup subtree that this process may manage, or return the reason there is none.
 
-    The process moves to its own leaf, so that controllers can be enabled for sibling groups. A group is usable if it is
+    The process moves into a leaf so that controllers can be enabled for sibling cgroups. A cgroup is usable if it is
     writable, has no other processes, and is either marked as delegated (`Delegate=yes` in systemd) or the root of a
     container's view of the tree.
     """
@@ -161,7 +165,7 @@ def delegated(
     if own is None or not (root / "cgroup.controllers").exists():
         return "no cgroup v2 at " + str(root)
     path = root / own.strip("/")
-    if path.name == _DAEMON_LEAF:  # An earlier daemon moved to the leaf, and we were started in its place.
+    if path.name == _DAEMON_LEAF:  # A previous daemon moved to the leaf, and we were started in its place.
         path = path.parent
     if not (path / "cgroup.type").exists():
         return "taskd may not manage the machine's root control group"
@@ -196,7 +200,7 @@ def _create_subgroups(path: Path, available: frozenset[str], pid: int) -> Path:
 
 
 def _create_readable_group(path: Path) -> None:
-    """Make a group whose counters a shim can read as the user of its task."""
+    """Create a cgroup whose counters a shim can read while running as its task's user."""
     os.mkdir(path)
     path.chmod(0o755)
 
@@ -209,7 +213,7 @@ def _is_marked_delegated(path: Path) -> bool:
 
 
 def _write(path: Path, text: str) -> None:
-    """Write to an existing file of the kernel. Never creates a file."""
+    """Write to an existing cgroup file, never creating one."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(fd, text.encode())
@@ -218,7 +222,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _read_counters(path: Path) -> dict[str, int]:
-    """Parse a file of lines `name number`. Empty if it cannot be read."""
+    """Parse a file of `name number` lines. Return {} if it cannot be read."""
     try:
         return {name: int(value) for name, value in (line.split() for line in path.read_text().splitlines())}
     except (OSError, ValueError):

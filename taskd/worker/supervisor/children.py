@@ -1,7 +1,7 @@
-"""The child processes of the supervisor: shims, short-lived helpers, and orphans.
+"""Manages the supervisor's child processes: shims, short-lived helpers and orphans.
 
-The supervisor is a child sub-reaper, and so is each shim. So processes of a task become children of the supervisor only
-when their shim has died. Every child that the supervisor has not forked itself is such an orphan, and is killed.
+The supervisor and every shim are child subreapers, so a task's processes are reparented to the supervisor only if their
+shim dies. Any child that the supervisor did not fork is such an orphan, and is killed.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from taskd.util.system import linux
 from taskd.worker.supervisor import process_tree
 
 KILL_POLL_S = 0.02
-KILL_S_MAX = 10.0  # How long to wait for killed processes to end. The kernel may hold them for longer.
+KILL_S_MAX = 10.0  # How long to wait for killed processes to exit. The kernel may hold them for longer.
 EXCEPTION_STATUS = 70  # EX_SOFTWARE in sysexits.h
 
 _HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
 
-# Called with the exit code, or minus the signal that ended or stopped the process.
+# Called with the exit code, or the negated number of the signal that killed or stopped the process.
 OnExit = Callable[[int], None]
 
 
@@ -40,13 +40,13 @@ class ChildProcesses:
 
     @property
     def unkillable(self) -> list[int]:
-        """The children that were killed at least KILL_S_MAX ago, and have not ended."""
+        """PIDs of children that have not exited at least KILL_S_MAX after being killed."""
         return sorted(self._unkillable)
 
     def fork(self, work: Callable[[], None], on_exit: OnExit, keep: Sequence[int] = ()) -> int:
-        """Call `work` in a new process, and return its id. Raises OSError.
+        """Run `target` in a child process and return its PID. Raises OSError.
 
-        The process keeps the standard streams and the descriptors in `keep`. If it is stopped, it is killed.
+        The child inherits only the standard streams and `keep_fds`. If it is ever stopped, it is killed.
         """
         # Until the child has reset the handlers, a signal to it would wake this process's event loop.
         signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
@@ -62,7 +62,7 @@ class ChildProcesses:
     def run_helper(
         self, work: Callable[[], None], time_max_s: float, on_end: Callable[[], None], keep: Sequence[int] = ()
     ) -> None:
-        """Call `work` in a new process, which is killed after `time_max_s` seconds. Raises OSError."""
+        """Run `target` in a child process that is killed after `time_max_s`. Raises OSError."""
 
         def on_exit(_status: int) -> None:
             timer.cancel()
@@ -72,9 +72,9 @@ class ChildProcesses:
         timer = self._loop.call_later(time_max_s, lambda: os.kill(pid, signal.SIGKILL))
 
     def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
-        """Call `work` in a new process, and pass the bytes that it returns to `on_answer`. Raises OSError.
+        """Run `target` in a child process and pass the bytes it returns to `on_result`. Raises OSError.
 
-        The answer must fit into the buffer of a pipe. It is empty if the helper fails or exceeds `time_max_s`.
+        The result must fit in a pipe buffer. It is empty if the helper fails or exceeds `time_max_s`.
         """
         read_end, write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
@@ -95,15 +95,15 @@ class ChildProcesses:
             os.close(write_end)
 
     def kill_tree(self, pid: int, on_done: Callable[[bool], None]) -> None:
-        """Kill a forked child, unless it has ended, and all orphans. The child's `on_exit` is no longer called.
+        """Kill a forked child, if it is still running, and all orphans. The child's `on_exit` will not be called.
 
-        `on_done` is called with True when all of them are gone, or with False after KILL_S_MAX.
+        Calls `on_done(True)` once they have all exited, or `on_done(False)` after KILL_S_MAX.
         """
         self._forked.pop(pid, None)  # From now on the child counts as an orphan.
         deadline = time.monotonic() + KILL_S_MAX
 
         def kill_orphans() -> None:
-            # Until we reap a child, no other process can get its number.
+            # A child's PID cannot be reused until we reap it.
             orphans = set(process_tree.children()) - self._forked.keys() - self._unkillable
             # A killed shim cannot exit while its child holds a lock that it needs, so kill the descendants too.
             below = [descendant for orphan in orphans for descendant in process_tree.descendants(orphan)]
@@ -117,10 +117,7 @@ class ChildProcesses:
         kill_orphans()
 
     def _reap(self) -> None:
-        """Collect the children that have ended, and call their `on_exit`.
-
-        A stopped child is killed and counts as ended.
-        """
+        """Reap exited children and call their `on_exit`. A stopped child is killed and treated as exited."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
@@ -139,10 +136,12 @@ class ChildProcesses:
 
 
 def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
-    """After a fork: reset the signal handlers, close the descriptors from 3 on except `keep`, call `work`, and exit."""
+    """In a forked child: reset signal handlers, close all but the standard streams and `keep_fds`, run
+    `target`, exit.
+    """
     try:
-        # The garbage collector must not close the supervisor's sockets here, when their numbers belong to other files.
-        # It would also write to all objects, so that their memory is no longer shared.
+        # The garbage collector must not close the supervisor's sockets here, since their descriptors may have been
+        # reused. It would also touch every object and defeat copy-on-write sharing.
         gc.freeze()
         signal.set_wakeup_fd(-1)
         for number in _HANDLED_SIGNALS:
@@ -152,11 +151,11 @@ def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
         for descriptor in sorted(keep):
             os.closerange(first, descriptor)
             first = descriptor + 1
-        # Without the system call close_range, Python closes each number of the range, so it must be short.
+        # Without the close_range system call, Python closes each descriptor in the range, so keep it short.
         os.closerange(first, max(map(int, os.listdir("/proc/self/fd"))) + 1)
         work()
         os._exit(0)
     except BaseException:
         traceback.print_exc()
     finally:
-        os._exit(EXCEPTION_STATUS)  # The supervisor's code is above us on the stack, and must not continue here.
+        os._exit(EXCEPTION_STATUS)  # Never unwind into the supervisor's code further up the stack.

@@ -1,7 +1,7 @@
-"""The delivery of a command's files, as the supervisor sees it: its progress, its limit, and what is lost without it.
+"""The supervisor's view of a result upload: its progress, its stall timeout, and the outcome if it is abandoned.
 
-The shim packs and sends the files, and may block while it does. So the supervisor ends a delivery by killing the shim,
-and reports the end of the command in its place.
+The shim packs and uploads the files, and may block while doing so. The supervisor therefore aborts a delivery by
+killing the shim, and reports the command's outcome on its behalf.
 """
 
 from __future__ import annotations
@@ -16,38 +16,38 @@ from taskd.util.formats.sizes import format_size
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim_messages import AssignmentEnded
 
-# After a cancel or a stop, a delivery is given up after this long without progress. Otherwise it has no time limit.
+# After a cancel or stop, a delivery is abandoned after this long without progress. Otherwise it has no time limit.
 STALLED_S = 60.0
-# After the last byte, the leader copies the archive to its standbys before it answers. It gives up below this speed.
+# After the last byte, the leader replicates the archive to its standbys before responding. It gives up below this rate.
 COPY_BYTES_PER_S_MIN = 1 << 20
-# An upload starts again after a change of leaders. After so many tries, only bytes beyond the last ones are progress.
+# An upload restarts after a failover. After this many uploads, only bytes past the high-water mark count as progress.
 TRIES_COUNTED = 3
-REPORT_AFTER_S = 0.2  # A shorter delivery is not reported to the worker, and so keeps its slot.
+REPORT_AFTER_S = 0.2  # A shorter delivery is not reported to the worker, so it keeps its slot.
 REPORT_AT_ONCE_BYTES = 1 << 20
 REPORT_EVERY_S = 1.0
 NAME_CHARS_MAX = 200
 
 
 class Delivery:
-    """The files of one attempt, from the end of its command until they are stored. All times are monotonic.
+    """Tracks an attempt's files from the exit of its command until they are stored. All times are monotonic.
 
     Args:
-        ended: How the command has ended, without its files.
+        command_result: The command's outcome, without its files.
     """
 
     def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float, owner: str) -> None:
         self.ended = ended
         self.owner = owner
-        # The owners whose commands have lacked the room that these files take, with the free room that they wait for.
+        # Owners whose commands were starved of disk space by these files, and the free space they are waiting for.
         self.crowded_owners: dict[str, DiskUsage] = {}
         self._was_reported = False
         self._shim_pid = shim_pid
-        self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
+        self._progress: DeliveryProgress | None = None  # None while the shim is still scanning for files.
         self._advanced_at = now
-        self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
-        self._high_water_mark = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
+        self._tries = 0  # uploads that have sent bytes, up to COUNTED_UPLOADS_MAX
+        self._high_water_mark = (0, 0.0)  # furthest (upload number, fraction) so far; upload 0 is packing
         self._search_cpu_s = 0.0
-        self.activity = 0  # rises with each sign of progress
+        self.activity = 0  # incremented on each sign of progress
         self._report_at = now + REPORT_AFTER_S
 
     @property
@@ -57,17 +57,17 @@ class Delivery:
 
     @property
     def is_copying(self) -> bool:
-        """Whether the shim is sending the final copy of a directory with `resume`, rather than result files."""
+        """Whether the shim is uploading the final snapshot of a `resume` directory rather than result files."""
         return self._progress is not None and not self._progress.files
 
     def advance(self, progress: DeliveryProgress, now: float) -> None:
-        """Record a report of the shim, and restart the stall timer if the delivery has come further than ever before.
+        """Record the shim's progress, and reset the stall timer if it passes the high-water mark.
 
-        A new try of the upload counts as further, up to TRIES_COUNTED times. Each part of a copy starts afresh.
+        A restarted upload counts as progress up to COUNTED_UPLOADS_MAX times. Each part of a snapshot starts afresh.
         """
         before = self._progress
         self._progress = progress
-        has_begun_upload = bool(progress.archive) and not (before and before.archive)  # A client may want to follow it.
+        has_begun_upload = bool(progress.archive) and not (before and before.archive)  # A client may follow it.
         if (has_begun_upload or not self._was_reported) and progress.size_bytes >= REPORT_AT_ONCE_BYTES:
             self._report_at = now
         if before is not None and progress.part != before.part:
@@ -83,10 +83,10 @@ class Delivery:
             self.activity += 1
 
     def take_report(self, now: float) -> AttemptProgress | None:
-        """Return the progress to report to the worker, and schedule the next report. None if no report is due.
+        """Return the progress to report to the worker and schedule the next report, or return None if none is due.
 
-        `activity` shows the worker that the delivery is not stuck. So it also rises in the two phases in which no bytes
-        are sent: while the shim spends CPU time on finding the files, and while the leader copies them to its standbys.
+        `activity` shows the worker that the delivery is not stuck, so it also increases in the two phases that send no
+        bytes: while the shim spends CPU time scanning for files, and while the leader replicates them to its standbys.
         """
         if now < self._report_at:
             return None
@@ -107,10 +107,10 @@ class Delivery:
         return AttemptProgress(progress.fraction, text, "sending_results", self.activity, archive=progress.archive)
 
     def why_stalled(self, told_to_end_at: float, now: float) -> str:
-        """Why this delivery has to be given up; empty if it may go on.
+        """Return the reason to abandon this delivery, or "" if it may continue.
 
         Args:
-            told_to_end_at: When the attempt was first cancelled or stopped; infinite if it was not.
+            stop_requested_at: When the attempt was first cancelled or stopped, or infinity if it was not.
         """
         progress = self._progress
         limit_s = STALLED_S + (_replication_s(progress) if progress is not None else 0.0)
@@ -120,7 +120,7 @@ class Delivery:
         return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
 
     def given_up(self, reason: str) -> AssignmentEnded:
-        """The end of the attempt if the files do not arrive. `reason` follows the word "because".
+        """Return the attempt's outcome for an abandoned delivery. `reason` completes a "because ..." clause.
 
         A success without its files does not count, so the task runs again unless it was cancelled.
         """
@@ -143,7 +143,7 @@ class Delivery:
 
 
 def _replication_s(progress: DeliveryProgress) -> float:
-    """The time that the leader may take to copy the files to its standbys; 0 until it has received the last byte."""
+    """Return the time allowed for replicating the files to the standbys, or 0 until the last byte is sent."""
     is_sent = progress.step == "sends" and progress.fraction == 1
     return progress.size_bytes / COPY_BYTES_PER_S_MIN if is_sent else 0.0
 

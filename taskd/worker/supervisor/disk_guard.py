@@ -1,8 +1,8 @@
-"""Finds a runaway writer that is about to fill a scheduler's disk. On any other disk, programs just get ENOSPC.
+"""Detects a runaway writer that is about to fill a scheduler's disk. On other disks, programs just get ENOSPC.
 
-Only private directories are measured. Homes, the cache and other programs use the same disk, so the largest directory
-is not always the cause. A task is stopped only if its own directory has taken most of the space that was recently free.
-It may still be the victim of an earlier writer, so it keeps its files.
+Only scratch directories are measured. Homes, the cache and other programs share the disk, so the largest directory is
+not always the cause. A task is stopped only if its directory consumed most of the recently free space. It may still be
+the victim of an earlier writer, so its files are retained.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.util.formats.sizes import format_size
 from taskd.worker.supervisor.disk_room import measure_disk
 
-# A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
+# A disk with less free space than this is nearly full. A task with a smaller directory is never stopped.
 NEARLY_FULL_BYTES = 16 << 20
 PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
-PAUSE_S = 5.0  # Time for a stopped task to exit, before another task is stopped.
-FILES_MAX = 10_000  # How many files are examined in all directories together. That takes about 30 ms.
+PAUSE_S = 5.0  # Time for a stopped task to exit before another one is stopped.
+FILES_MAX = 10_000  # Limit on the files examined across all directories, which takes about 30 ms.
 DEPTH_MAX = 50
 
 
 class _Baseline(NamedTuple):
-    """The disk at an earlier time, with the size of each private directory by the name of its attempt."""
+    """An earlier measurement of the free space and of each attempt's scratch directory."""
 
     free_bytes: int
     sizes: dict[str, int]
@@ -35,7 +35,7 @@ class _Baseline(NamedTuple):
 
 
 class DiskGuard:
-    """Watches the disk of the directory that contains the private directories of attempts."""
+    """Watches the disk that holds the attempts' scratch directories."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -44,12 +44,12 @@ class DiskGuard:
         self.find({}, "")  # The first task may fill the disk before the next call.
 
     def find(self, directories: Mapping[str, Sequence[str]], scheduler_directory: str) -> list[tuple[str, ErrorInfo]]:
-        """Return a list with the name and the error of the attempt that has nearly filled the disk, if there is one.
+        """Return [(name, error)] for the attempt that has nearly filled the disk, or [] if there is none.
 
-        While the disk has room, this only updates the baseline against which the growth of each directory is measured.
+        While the disk has free space, this only updates the baseline for measuring each directory's growth.
 
-        Call this often. `directories` has the directories of each running attempt, by name. The list is always empty
-        unless `scheduler_directory` exists on the same file system.
+        Call this often. `directories` maps the name of each running attempt to its directories. The result is always
+        empty unless `scheduler_directory` exists on the same file system.
         """
         now = time.monotonic()
         if now < self._check_at:
@@ -70,7 +70,7 @@ class DiskGuard:
         if not directories or not _is_on_device(scheduler_directory, disk.device):
             return []
         self._check_at = now + PAUSE_S
-        # Files that the baseline has left out would look like growth.
+        # Files that the baseline skipped would look like growth.
         sizes = measure_directories(directories, min(files_max, baseline.files_max))
         grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
@@ -84,9 +84,9 @@ class DiskGuard:
     def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
         sizes = measure_directories(directories, files_max)
         with contextlib.suppress(OSError):
-            # The walk races with writers, whose bytes then count as free space but not as growth. If that is half of
-            # the free space, no task could reach the limit any more, so the previous baseline stays. A lower one
-            # never stays, because it would overstate the share of a task.
+            # The walk races with writers, whose bytes then count as free space but not as growth. If that amounts to
+            # half the free space, no task could reach the limit, so keep the previous baseline. Never keep a lower one,
+            # because it would overstate a task's share.
             has_raced = measure_disk(self._directory).free.size_bytes <= free_bytes / 2
             if not has_raced or free_bytes > self._baseline.free_bytes:
                 self._baseline = _Baseline(free_bytes, sizes, files_max)
@@ -100,12 +100,12 @@ def _is_on_device(path: str, device: int) -> bool:
 
 
 def files_per_attempt(attempts: int) -> int:
-    """How many files of each directory can be examined without blocking the supervisor."""
+    """Return how many files per directory can be examined without blocking the supervisor."""
     return FILES_MAX // max(attempts, 1) + 1
 
 
 def measure_directories(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
-    """The bytes of each attempt, in the first `files_max` files of each of its directories."""
+    """Return each attempt's disk usage in bytes, counting at most `files_max` files per directory."""
     sizes = dict.fromkeys(directories, 0)
     for name, paths in directories.items():
         for path in paths:
@@ -114,9 +114,9 @@ def measure_directories(directories: Mapping[str, Sequence[str]], files_max: int
 
 
 def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
-    """The disk usage of each file below a directory, in bytes.
+    """Yield the disk usage in bytes of each file under a directory.
 
-    The task may change the tree meanwhile, so no link is followed and only directories are opened.
+    The task may modify the tree concurrently, so symlinks are never followed and only directories are opened.
     """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with contextlib.suppress(OSError):

@@ -1,5 +1,8 @@
-"""What users get from a worker under disk pressure: a problem that names the largest task directories, and enough space
-to run `taskd fetch` and `taskd exec`. `DiskRoom` decides whether there is pressure."""
+"""Helps users recover from disk pressure on a worker.
+
+Builds a problem that lists the largest task directories, and reserves enough space to run `taskd fetch` and
+`taskd exec`. `DiskSpaceMonitor` decides whether there is pressure.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from taskd.util.formats.problem import Problem
 from taskd.util.formats.sizes import format_size
 from taskd.worker.supervisor.disk_room import measure_disk
 
-DISK_PRESSURE = "disk_pressure"  # the kind of the problem
+DISK_PRESSURE = "disk_pressure"  # problem kind
 NAMED_MAX = 3
 NOTABLE_BYTES = 1 << 20  # A smaller directory is not worth deleting.
 
@@ -25,12 +28,12 @@ RELEASE_BYTES = 256 << 10  # Enough for the directories of a shim, and for a few
 
 class DirectorySize(NamedTuple):
     size_bytes: int
-    task: str  # an id that commands accept
+    task: str  # a task ID that CLI commands accept
     is_running: bool
 
 
 def pressure_problem(path: str, disk: DiskState, directories: Iterable[DirectorySize]) -> Problem:
-    """The problem of the disk of `path`. Every user sees it, so tasks appear by id and never by name."""
+    """Build the disk pressure problem for `path`. All users can see it, so tasks are listed by ID, never by name."""
     free = format_size(disk.free.size_bytes)
     text = f"the disk of {path} is nearly full: {free} free, {format_size(disk.recovery_bytes)} needed for new tasks"
     advice = f"free some space: df -h {shlex.quote(path)}"
@@ -48,9 +51,9 @@ def _describe(directory: DirectorySize) -> str:
 
 
 class DiskReserve:
-    """A file that holds back space on the disk of `directory`, because even `mkdir` fails on a full ext4.
+    """A ballast file that reserves space on the disk of `directory`, because even `mkdir` fails on a full ext4.
 
-    It is released in small steps, since a running task may take whatever becomes free.
+    It is released in small steps, since a running task may consume whatever is freed.
     """
 
     def __init__(self, directory: str) -> None:

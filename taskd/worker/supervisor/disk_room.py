@@ -1,10 +1,10 @@
-"""Notices that the disk of the tasks is running out of space, and asks the worker to free some.
+"""Detects low space on the task disk and asks the worker to evict files.
 
-*Room* is free bytes and free inodes. A disk is *short* if it has less room than should stay free, and *full* if it has
-almost none (see DiskState). Results *travel* while they are being uploaded, and still occupy the disk until then. A
-task is *crowded out* if it fails for lack of room that pending uploads or evictable files have taken.
+Space means both bytes and inodes. A disk is short if it has less free space than it should, and full if it has almost
+none (see DiskState). Results occupy the disk until they are uploaded. A task is starved if it fails because pending
+uploads or evictable files took the space it needed.
 
-The worker decides what is deleted (daemon/worker/evictor.py). See docs/decisions/0113-retention-and-eviction.md.
+The worker decides what to delete (daemon/worker/evictor.py). See docs/decisions/0113-retention-and-eviction.md.
 """
 
 from __future__ import annotations
@@ -25,57 +25,60 @@ from taskd.util.ipc.loop import Loop
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.delivery import Delivery
 
-ROOM_WAIT_S = 5.0  # The longest that a start, an end or a check waits for the worker to make room.
-ASK_AGAIN_S = 10.0  # while a disk stays as short as it was
-LOW_S_MIN = 5.0  # No result is evicted for a disk that has been low for less time: scratch space is soon free again.
+ROOM_WAIT_S = 5.0  # How long a start, an exit or a check waits for the worker to free space.
+ASK_AGAIN_S = 10.0  # while the shortage is unchanged
+LOW_S_MIN = 5.0  # Results are evicted only after the disk has been low this long, since scratch space frees up quickly.
 FULL_DISK_S = 2.0  # A command that fails within this time after the disk was full may have failed for that reason.
-NOTABLE_PART = 0.1  # Files that take a smaller part of the room that a task had are not the cause of its failure.
-# Nobody knows how much room a crowded task needs. For its next attempt, the worker frees GROWTH times the room that it
-# had, but at most FREED_PART_MAX of what can be deleted.
+NOTABLE_PART = 0.1  # Files that take less than this fraction of a task's free space did not cause its failure.
+# How much space a starved task needs is unknown. For its next attempt, the worker frees GROWTH_FACTOR times the space
+# it had, but at most FREED_FRACTION_MAX of what can be deleted.
 GROWTH = 2
 FREED_PART_MAX = 0.75
 
 
 def measure_disk(path: str | os.PathLike[str]) -> DiskState:
-    """The size and the free room of the file system of a path. Blocks while the disk hangs. Raises OSError."""
+    """Return the size and free space of the file system containing `path`. Blocks if the disk hangs. Raises OSError."""
     disk = os.statvfs(path)
     total = DiskUsage(disk.f_blocks * disk.f_frsize, disk.f_files)
     return DiskState(os.stat(path).st_dev, total, DiskUsage(disk.f_bavail * disk.f_frsize, disk.f_favail))
 
 
 class DiskRoom:
-    """The room on the disk of the private directories. All times are monotonic. The constructor raises OSError.
+    """Tracks free space on the disk that holds the scratch directories.
+
+    All times are monotonic. The constructor raises OSError.
 
     Args:
-        cache_directory: It is watched too, because it may have a disk of its own.
+        cache_directory: Also watched, because it may be on a separate disk.
         send: Sends a message to the worker, if one is connected.
     """
 
     def __init__(
         self, loop: Loop, directory: str, cache_directory: str, send: Callable[[msg.RoomWanted], None]
     ) -> None:
-        self.deliveries: dict[str, Delivery] = {}  # by the name of the attempt
+        self.deliveries: dict[str, Delivery] = {}  # by attempt name
         self._loop = loop
         self._directory = directory
         self._cache_directory = cache_directory
         self._send = send
         self._disk = measure_disk(directory)  # the last measurement
         self._call_numbers = itertools.count()
-        self._open_requests: dict[int, list[Callable[[], None]]] = {}  # what waits for each answer, by call
+        # Callbacks awaiting each response, by call number.
+        self._open_requests: dict[int, list[Callable[[], None]]] = {}
         self._ask_again_at = 0.0
-        self._free_at_last_answer = NO_USAGE  # the free room at the last answer
-        self._removable = NO_USAGE  # from the last answer
+        self._free_at_last_answer = NO_USAGE
+        self._removable = NO_USAGE  # from the last response
         self._short_at = -math.inf
         self._full_at = -math.inf
-        self._low_since: float | None = None  # since when the disk is below `pressure_bytes`, until it has recovered
+        self._low_since: float | None = None  # when free space fell below `pressure_bytes`; None once recovered
         self._was_low_at_request = False
-        self.has_pressure = False  # The disk is low, and eviction cannot change that.
+        self.has_pressure = False  # The disk is low, and eviction cannot fix that.
         self._recently_freed = deque[
             tuple[float, DiskUsage]
-        ]()  # when evictions and deliveries have recently freed how much
+        ]()  # (time, amount) of space recently freed by evictions and deliveries
 
     def measure(self) -> DiskState:
-        """Measure the disk, and note if it is short, low or full. After an error, the last measurement is used."""
+        """Measure the disk and record whether it is short, low or full. On error, reuse the last measurement."""
         with contextlib.suppress(OSError):
             self._disk = measure_disk(self._directory)
         if self._disk.is_short:
@@ -93,19 +96,18 @@ class DiskRoom:
     def _is_low(self) -> bool:
         return self._low_since is not None
 
-    # -- Asking the worker ---------------------------------------------------------------------------------------------
+    # -- Requests to the worker ----------------------------------------------------------------------------------------
 
     @property
     def has_open_request(self) -> bool:
-        """Whether a request for room is still waiting for the worker's answer."""
         return bool(self._open_requests)
 
     def check(self, *, has_too_many: bool = False) -> None:
-        """Ask the worker for room if necessary, unless an earlier request is still open.
+        """Ask the worker to free space if necessary, unless a request is already pending.
 
-        The worker is asked at once if the disk has become short, or noticeably shorter, since its last answer. It is
-        asked every ASK_AGAIN_S while this disk or that of the cache stays short, or while too many directories are kept
-        (`has_too_many`).
+        A request is sent immediately if the disk has become short, or significantly shorter, since the last response.
+        It is repeated every REQUEST_INTERVAL_S while this disk or the cache's disk stays short, or while too many
+        directories are retained.
         """
         disk = self.measure()
         if self._open_requests:
@@ -128,15 +130,15 @@ class DiskRoom:
         return DiskUsage(self._disk.recovery_bytes)
 
     def is_worth_asking(self, change: DiskUsage) -> bool:
-        """Whether the disk is short, and `change` in its usage is large enough to ask the worker for room again."""
+        """Whether the disk is short and `change` in its usage is large enough to justify another request."""
         disk = self.measure()
         counted = change if disk.total.inodes else DiskUsage(change.size_bytes)
         return disk.is_short and counted.exceeds(disk.threshold.times(EXTRA_PART))
 
     def ask(self, need: DiskUsage = NO_USAGE) -> None:
-        """Ask the worker to free room. `need` is how much must be free for a task.
+        """Ask the worker to free space. `need` is the free space that a task requires.
 
-        The request counts as answered after ROOM_WAIT_S, so that nothing waits for ever for an absent worker.
+        The request times out after EVICTION_WAIT_S, so that nothing waits forever for an absent worker.
         """
         call = next(self._call_numbers)
         self._open_requests[call] = []
@@ -145,14 +147,14 @@ class DiskRoom:
         self._loop.call_later(ROOM_WAIT_S, lambda: self._close_request(call))
 
     def when_answered(self, action: Callable[[], None]) -> None:
-        """Call `action` when the worker has answered the latest request for room, or at once if none is open."""
+        """Run `callback` once the latest space request completes, or immediately if none is pending."""
         if self._open_requests:
             self._open_requests[max(self._open_requests)].append(action)
         else:
             action()
 
     def on_eviction(self, message: msg.RemoveStored) -> None:
-        """Record the room that the worker's eviction frees, if it is on this disk."""
+        """Record the space freed by the worker's eviction, if it is on this disk."""
         if message.device == self.measure().device:
             self._note_freed(DiskUsage.total(item.usage for item in message.items))
 
@@ -164,38 +166,38 @@ class DiskRoom:
         self._close_request(answer.call)
 
     def on_new_worker(self) -> None:
-        """Stop waiting for open requests, because a newly connected worker will not answer them."""
+        """Complete all pending requests, because a newly connected worker will not respond to them."""
         for call in list(self._open_requests):
             self._close_request(call)
         self._ask_again_at = 0.0
 
     def _close_request(self, call: int) -> None:
-        """Close a request that was answered or has timed out, and schedule the actions that wait for it."""
+        """Complete a request after a response or timeout, and schedule its callbacks."""
         if call in self._open_requests:
             self._free_at_last_answer = self.measure().free
             self._ask_again_at = time.monotonic() + ASK_AGAIN_S
             for action in self._open_requests.pop(call):
                 self._loop.call_later(0.0, action)
 
-    # -- Results that still travel -------------------------------------------------------------------------------------
+    # -- Pending uploads -----------------------------------------------------------------------------------------------
 
     @property
     def pending_upload_usage(self) -> DiskUsage:
-        """The room taken by all results that are still being uploaded."""
+        """The space taken by all results that are still being uploaded."""
         return DiskUsage.total(delivery.usage for delivery in self.deliveries.values())
 
     def end_delivery(self, name: str, *, is_kept: bool) -> None:
-        """Forget the delivery of an attempt. Its room counts as freed, unless the attempt's directory is kept."""
+        """Stop tracking an attempt's delivery. Its space counts as freed unless the directory is retained."""
         delivery = self.deliveries.pop(name, None)
         if delivery is not None and not is_kept:
             self._note_freed(delivery.usage)
 
     def awaited_deliveries(self, start: msg.StartProcess) -> list[Delivery]:
-        """The deliveries that must end before this command starts, so that it does not run out of room.
+        """Return the deliveries that must finish before this command starts, so that it does not run out of space.
 
-        A command that returns files waits for its owner's deliveries if the disk cannot hold results of that size a
-        second time. Any command waits for the deliveries that have crowded its owner out (see `hold_back`), as long as
-        the room that was needed is not free.
+        A command that returns files waits for its owner's deliveries if the disk cannot hold another set of results of
+        that size. Any command waits for the deliveries that starved its owner (see `delay_owner`) until the required
+        space is free.
         """
         own = [it for it in self.deliveries.values() if it.owner == start.owner]
         if own and start.returns_files:
@@ -207,37 +209,38 @@ class DiskRoom:
         return [it for it in crowding if it.crowded_owners[start.owner].exceeds(self.measure().free)]
 
     def hold_back(self, owner: str, need: DiskUsage) -> None:
-        """Delay the owner's next commands until the room `need` is free, or the current deliveries have ended."""
+        """Delay the owner's next commands until `need` is free or the current deliveries have finished."""
         for delivery in self.deliveries.values():
             delivery.crowded_owners[owner] = need
 
     def is_about_to_be_free(self, need: DiskUsage) -> bool:
-        """Whether the room `need` is not free now, but will be once the current deliveries have ended."""
+        """Whether `need` is not free now but will be once the current deliveries finish."""
         free = self.measure().free
         return need.exceeds(free) and not need.exceeds(free.plus(self.pending_upload_usage))
 
-    # -- Tasks that have failed ----------------------------------------------------------------------------------------
+    # -- Failed tasks --------------------------------------------------------------------------------------------------
 
     def was_short(self, since: float) -> bool:
-        """Whether a measurement after this time has found the disk short."""
+        """Whether the disk has been measured as short at any time after `since`."""
         return self.measure().is_short or self._short_at >= since
 
     def was_full(self, since: float) -> bool:
-        """Whether the disk was full after a recent time, or would be full without the room that was freed since."""
+        """Whether the disk was full after the recent time `since`, or would be without the space freed since then."""
         disk = self.measure()
         return self._full_at >= since or disk.minimum.exceeds(disk.free.minus(self._freed_since(since)))
 
     def make_room_for_retry(self, owner: str, had: DiskUsage, full: DiskState, *, since: float, own: DiskUsage) -> bool:
-        """Make more room for the next attempt of a task that ran out of it. Returns whether the task was crowded out.
+        """Free space for the next attempt of a task that filled the disk. Return whether other files starved it.
 
-        If pending uploads take a notable amount of room, the owner's commands are held back for them. Otherwise, if
-        evictable files do, the worker is asked to delete some. Amounts are bytes or inodes, whichever was scarcer.
+        If pending uploads take a significant amount of space, the owner's commands are delayed until they finish.
+        Otherwise, if evictable files do, the worker is asked to delete some. Amounts are in bytes or inodes, whichever
+        was scarcer.
 
         Args:
-            had: The free room when the task started.
-            full: The disk when the task ended.
-            since: A moment before that end. Files that were deleted later still count as having taken the room.
-            own: The room that the task's own directory takes.
+            free_at_start: The free space when the task started.
+            disk_at_exit: The state of the disk when the task exited.
+            since: Shortly before the exit. Files deleted after this still count as having taken space.
+            task_usage: The space taken by the task's directory.
         """
         lacks_inodes = full.free.inodes * full.total.size_bytes < full.free.size_bytes * full.total.inodes
 
@@ -255,7 +258,7 @@ class DiskRoom:
         if evictable <= notable:
             return False
         growth = GROWTH * max(amount(had), amount(full.threshold))
-        # Other tasks may have filled a part of the room that this one had. Winning it back deletes files too.
+        # Other tasks may have consumed some of the space that this one had. Reclaiming it also deletes files.
         reachable = amount(self.measure().free.plus(self._removable))
         taken_by_others = max(0, amount(had) + evictable - reachable)
         more = min(growth, int(evictable * FREED_PART_MAX) - taken_by_others)
@@ -264,7 +267,7 @@ class DiskRoom:
         return True
 
     def _note_freed(self, usage: DiskUsage) -> None:
-        """Record that room was just freed, and drop the records that are too old to explain the failure of a task."""
+        """Record freed space, and drop records that are too old to explain a task failure."""
         now = time.monotonic()
         self._recently_freed.append((now, usage))
         while self._recently_freed[0][0] < now - FULL_DISK_S - 2 * ROOM_WAIT_S:

@@ -1,7 +1,7 @@
-"""Records the *holder* of each directory of a task with `resume`: the attempt that ran in it last.
+"""Records the holder of each `resume` task's directory: the attempt that last ran in it.
 
-All attempts of such a task share one directory, which belongs to the holder alone. So `fetch`, `exec` and `clean` of
-an earlier attempt find nothing, unless a snapshot has displaced its directory.
+All attempts of such a task share one directory, which belongs to the holder alone. `fetch`, `exec` and `clean`
+therefore find nothing for an earlier attempt, unless restoring a snapshot displaced its directory.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ class _Holder(Struct, frozen=True, array_like=True):
 
 
 class Holders:
-    """One record for each such directory, under its name in `path`. The constructor raises OSError.
+    """One holder record per `resume` directory, stored under its name in `path`. The constructor raises OSError.
 
-    A record is the text of a symbolic link. File systems journal a link as a whole, so it survives a power cut although
-    the supervisor never waits for the disk. Its time is when the directory was last in use.
+    Each record is stored as the target of a symlink. File systems journal a symlink atomically, so it survives a power
+    loss even though the supervisor never calls fsync. Its mtime is when the directory was last in use.
     """
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._boot_id = BOOT_ID.read_text()[:8] if BOOT_ID.exists() else ""
-        self._holders: dict[str, _Holder] = {}  # by the name of the directory
-        self._names: dict[str, str] = {}  # the name of the directory, by attempt
+        self._holders: dict[str, _Holder] = {}  # by directory name
+        self._names: dict[str, str] = {}  # directory name by attempt
         for link in Path(path).glob("*-*"):
             with contextlib.suppress(OSError, ValueError):
                 self._add(link.name, msgspec.json.decode(os.readlink(link), type=_Holder))
@@ -45,18 +45,15 @@ class Holders:
         return name in self._holders
 
     def directory_of(self, attempt: str) -> str:
-        """The name of the shared directory that an attempt holds.
-
-        Any other attempt's directory has the attempt's name.
-        """
+        """Return the name of the shared directory that `attempt` holds, or `attempt` itself if it holds none."""
         return self._names.get(attempt, attempt)
 
     def holder_of(self, name: str) -> str | None:
-        """The name that a shared directory would have as the holder's own."""
+        """Return the attempt name of the holder of the shared directory `name`, if any."""
         return self._holders[name].attempt if name in self._holders else None
 
     def last_use(self, name: str) -> LastUse:
-        """When the holder of a directory was last known to run, and whether the machine has rebooted since."""
+        """Return when a directory's holder was last known to run, and whether the machine has rebooted since."""
         holder = self._holders[name]
         until_utc = time.time()
         with contextlib.suppress(OSError):
@@ -64,16 +61,16 @@ class Holders:
         return LastUse(until_utc, holder.boot_id != self._boot_id, holder.fence)
 
     def hold(self, name: str, attempt: str, fence: str) -> None:
-        """Make an attempt the holder of the directory `name`, because its command has started there."""
+        """Make `attempt` the holder of the directory `name` once its command has started there."""
         self.forget(name)
         holder = _Holder(attempt, self._boot_id, fence)
         self._add(name, holder)
-        with contextlib.suppress(OSError):  # Then the task starts from its copy after a restart of the supervisor.
+        with contextlib.suppress(OSError):  # On failure, the task uses its snapshot after a supervisor restart.
             os.makedirs(self._path, 0o700, exist_ok=True)
             os.symlink(msgspec.json.encode(holder), f"{self._path}/{name}")
 
     def renew(self, name: str) -> None:
-        """Record that the directory is still in use, by updating the time of its link."""
+        """Record that the directory is still in use by updating its symlink's mtime."""
         with contextlib.suppress(OSError):
             os.utime(f"{self._path}/{name}", follow_symlinks=False)
 

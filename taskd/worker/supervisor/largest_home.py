@@ -1,6 +1,7 @@
-"""Names the largest home of the pool users when their disk is short. Only root can measure or empty these homes.
+"""Reports the largest home directory of the pool users when their disk is low on space.
 
-A person decides what to delete, because a home may hold a model that took a day to download.
+Only root can measure or empty these homes. What to delete is left to an administrator, because a home may hold a model
+that took a day to download.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from taskd.util.system.user_pool import Leases
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.disk_guard import file_sizes
 
-SHORT_BYTES = 256 << 20  # By default, a scheduler on the same disk refuses tasks below this.
+SHORT_BYTES = 256 << 20  # By default, a scheduler on the same disk rejects tasks below this.
 NOTABLE_BYTES = 16 << 20  # A smaller home is not worth emptying.
 MEASURE_S_MAX = 20.0  # for all homes together
 AGAIN_S = 30.0
@@ -28,7 +29,7 @@ _decode = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
 class LargestHome:
-    """A helper process measures the homes, because they may have millions of files."""
+    """Measures the homes in a helper process, because they may contain millions of files."""
 
     def __init__(self, children: ChildProcesses, leases: Leases) -> None:
         self._children = children
@@ -37,11 +38,11 @@ class LargestHome:
         self._measure_at = 0.0  # monotonic
 
     def problems(self) -> list[Problem]:
-        """The problem that names the largest home, from the last measurement. Empty if the disk has enough space.
+        """Return the largest-home problem from the last measurement, or [] if the disk has enough space.
 
-        This also starts the next measurement when it is due.
+        Also starts the next measurement when it is due.
         """
-        with contextlib.suppress(OSError):  # No user is lent, or no process can be started.
+        with contextlib.suppress(OSError):  # No user is leased, or the helper cannot be forked.
             if shutil.disk_usage(self._leases.directory).free >= SHORT_BYTES:
                 self._last_problems = []
             elif time.monotonic() >= self._measure_at:
@@ -56,11 +57,11 @@ class LargestHome:
             self._measure_at = time.monotonic() + AGAIN_S
 
         self._children.ask_helper(lambda: msgspec.msgpack.encode(_measure(self._leases)), 2 * MEASURE_S_MAX, on_answer)
-        self._measure_at = math.inf  # No other measurement starts until this one has ended.
+        self._measure_at = math.inf  # Prevent another measurement until this one finishes.
 
 
 def _measure(leases: Leases) -> list[Problem]:
-    """Measure all homes, and return a problem for the largest if it exceeds the free space and NOTABLE_BYTES.
+    """Measure all homes, and return a problem for the largest if it exceeds the free space and REPORTED_BYTES_MIN.
 
     Each home gets an equal share of the remaining time, so that a huge one cannot hide the others. Raises OSError.
     """

@@ -1,7 +1,7 @@
-"""Checks whether this machine has what a task needs to start: a disk, file descriptors and processes.
+"""Checks that this machine has what a task needs to start: disk space, file descriptors and processes.
 
-The checks really use each resource, so they find every kind of limit. The worker, the supervisor and shims run them,
-each with its own rights and limits. `margin` multiplies the amount that has to be free.
+The checks actually use each resource, so they detect every kind of limit. The worker, the supervisor and shims each run
+them with their own privileges and limits. `margin` multiplies the amount that must be free.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs
 
-# The error type of an attempt that has ended because of the machine. It is returned if it has not started, else lost.
+# The error type of an attempt that failed because of the machine. It is requeued if it had not started, else lost.
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
 PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
-FREE_INODES_MIN = 16  # An attempt has four directories and up to seven files of taskd.
+FREE_INODES_MIN = 16  # An attempt needs four directories and up to seven taskd files.
 FREE_PROCESSES_MIN = 2  # a shim and its command
-TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
+TEST_FILE_BYTES = 8192  # Some file systems store smaller files inline, without allocating a block.
 HELPER_S_MAX = 30.0
 PIDS_SHOWN_MAX = 5
 
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
-_LOST_SERVER_ERRNOS = (errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN)  # of FUSE and of network file systems
+_LOST_SERVER_ERRNOS = (errno.ENOTCONN, errno.ECONNABORTED, errno.EHOSTDOWN)  # FUSE and network file systems
 _LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
 _SUPERVISOR = "the task supervisor"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
 def error_type(error: Exception) -> str:
-    """The error type to report for an attempt that could not start or deliver because of this exception."""
+    """Return the error type to report for an exception that prevented an attempt's start or delivery."""
     numbers = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
     if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in numbers):
         return MACHINE_ERROR
@@ -52,7 +52,7 @@ def error_type(error: Exception) -> str:
 
 
 def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
-    """The problem, if the disk of a path or an open file is full. `name` is the path to show. Raises OSError."""
+    """Return a problem if the disk containing `path_or_fd` is full. `name` is the path to display. Raises OSError."""
     disk = os.statvfs(place)
     may_use_reserve = os.geteuid() == 0
     free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
@@ -69,7 +69,7 @@ def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
 
 
 def check_disk(directory: str, name: str, margin: int) -> Problem | None:
-    """The problem, if no file can be written in a directory. `name` is the path to show. Blocks if the disk hangs."""
+    """Return a problem if `directory` is not writable. `name` is the path to display. Blocks if the disk hangs."""
     path = f"{directory}/.write-test"
     try:
         if problem := check_space(directory, name, margin):
@@ -85,7 +85,7 @@ def check_disk(directory: str, name: str, margin: int) -> Problem | None:
 
 
 def disk_problem(name: str, error: OSError) -> Problem | None:
-    """The problem that an error in the directory `name` shows. None if the disk is not the cause."""
+    """Convert an error in the directory `name` to a problem, or return None if the disk is not the cause."""
     path = shlex.quote(name)
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return None
@@ -102,7 +102,7 @@ def disk_problem(name: str, error: OSError) -> Problem | None:
 
 
 def check_descriptors(who: str, margin: int) -> Problem | None:
-    """The problem, if this process cannot open some more files. `who` is the process name to show."""
+    """Return a problem if this process is almost out of file descriptors. `process_name` is for display."""
     free_count, error = probe_descriptors(margin)
     if error is None:
         return None
@@ -116,10 +116,10 @@ def check_descriptors(who: str, margin: int) -> Problem | None:
 
 
 def check_processes(who: str, pid: int, margin: int) -> Problem | None:
-    """The problem, if this process cannot start some more processes.
+    """Return a problem if this process has almost reached its process limit.
 
-    The check starts threads, which are cheaper and count for the same limits. `who` and `pid` name the process whose
-    limits these are.
+    The check starts threads, which are cheaper and count against the same limits. `process_name` and `pid` identify the
+    process to mention in the problem.
     """
     may_end = threading.Event()
     started: list[threading.Thread] = []
@@ -146,7 +146,7 @@ def _process_problem(who: str, pid: int) -> Problem:
 
 
 def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
-    """The problem of processes that the kernel does not end. Other tasks can still run."""
+    """Return a problem for processes that survived SIGKILL, if any. Other tasks can still run."""
     if not pids:
         return []
     text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not end"
@@ -156,7 +156,7 @@ def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
 
 
 class SupervisorCheck:
-    """The checks of the supervisor. A child process runs them as the task user, in a directory below `path`."""
+    """The supervisor's machine checks, run in a child process as the task user, in a directory under `path`."""
 
     def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str, user: TaskIdentity) -> None:
         self._children = children
@@ -165,7 +165,7 @@ class SupervisorCheck:
         self._user = user
 
     def run(self, margin: int, processes_max: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Check descriptors, the disk and processes, and call `on_done` with the problems found, at once or later."""
+        """Check descriptors, the disk and processes, and pass the problems to `on_done`, possibly before returning."""
         if problem := check_descriptors(_SUPERVISOR, margin):
             on_done([problem])
             return
@@ -192,7 +192,7 @@ class SupervisorCheck:
 
         def work() -> bytes:
             self._user.become(processes_max)
-            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper has a copy of the supervisor's memory.
             found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
             return msgspec.msgpack.encode([problem for problem in found if problem])
 

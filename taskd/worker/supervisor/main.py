@@ -1,7 +1,7 @@
-"""The program `supervisor`: listens for the worker, and exits when it is no longer needed.
+"""The `supervisor` program: listens for the worker, and exits when it is no longer needed.
 
-As a service it gets a listening socket from the service manager and runs as root. A worker that has no such service
-starts one for itself, in a session of its own, so that Ctrl-C in a terminal reaches the worker alone.
+As a service, it gets a listening socket from the service manager and runs as root. A worker without that service spawns
+a supervisor in a separate session, so that Ctrl-C in a terminal reaches only the worker.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from taskd.worker.supervisor.users import TaskIdentity, prepare
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
 BACKLOG = 16
-IDLE_S_MAX = 60.0  # The supervisor exits after this time without a worker, tasks or unrecorded ends.
+IDLE_S_MAX = 60.0  # The supervisor exits after this long with no worker, tasks or unrecorded outcomes.
 CHECK_S = 1.0
 COLLECT_S = 30.0
 STOP_POLL_S = 0.01
-STOP_S_MAX = STOP_GRACE_S + 10.0  # Includes the time that the worker gets to record the last ends.
+STOP_S_MAX = STOP_GRACE_S + 10.0  # Includes time for the worker to record the final outcomes.
 SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as their submitters.
 
 
 class SupervisorSettings(Struct, frozen=True):
-    """The settings from root, or from the worker that starts the supervisor."""
+    """Settings provided by root, or by the worker that spawns the supervisor."""
 
     directory: str
     user: str = ""  # The user that runs tasks. Empty: the supervisor's own user
@@ -57,14 +57,14 @@ class SupervisorSettings(Struct, frozen=True):
 
 
 class SupervisorServer:
-    """Accepts one worker after the other."""
+    """Serves one worker at a time."""
 
     def __init__(self, settings: SupervisorSettings, listener: socket.socket) -> None:
         """Raises OSError, ConfigError."""
         self._settings = settings
         self._listener = listener
         self._loop = Loop()
-        self._channel: FrameChannel | None = None  # the connection to the worker that was welcomed last
+        self._channel: FrameChannel | None = None  # the connection to the most recently accepted worker
         self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
         _require_access(settings.directory, self._identity)
         found = delegated()
@@ -93,15 +93,15 @@ class SupervisorServer:
         self._collect_garbage()
         gc.freeze()  # Forked processes share this memory as long as no process writes to it.
         self._loop.run()
-        # Close the listener first, because a worker reconnects as soon as its connection closes, and must reach the
-        # next supervisor.
+        # Close the listener first, because a worker reconnects as soon as its connection closes and must reach the next
+        # supervisor.
         self._listener.close()
         self._supervisor.close()
 
     def _collect_garbage(self) -> None:
-        """Return unused memory to the system, now and every COLLECT_S.
+        """Return unused memory to the system, now and every GC_INTERVAL_S.
 
-        Shims that have ended leave reference cycles, and gaps in the heap. Under load these grow to megabytes.
+        Exited shims leave reference cycles and heap fragmentation, which grow to megabytes under load.
         """
         gc.collect()
         linux.release_free_memory()
@@ -115,20 +115,20 @@ class SupervisorServer:
             self._channel.send(msg.encode(message))
 
     def _stop(self) -> None:
-        """End all tasks, and exit when the worker has recorded their ends, or after STOP_S_MAX at the latest."""
+        """Stop all tasks, and exit once the worker has recorded their outcomes or STOP_S_MAX has passed."""
         self._supervisor.stop()
         self._loop.call_later(STOP_S_MAX, self._loop.stop)
         self._exit_when_done()
 
     def _exit_when_done(self) -> None:
-        """Stop once a connected worker has recorded all ends. Otherwise it would report these attempts as lost."""
+        """Exit once the connected worker has recorded all outcomes; otherwise it would report them as lost."""
         if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
         else:
             self._loop.call_later(STOP_POLL_S, self._exit_when_done)
 
     def _exit_if_unneeded(self) -> None:
-        """Every CHECK_S: exit after IDLE_S_MAX without a worker or tasks, or if no worker can connect any more."""
+        """Exit after IDLE_S_MAX with no worker or tasks, or if no worker can connect anymore. Runs every CHECK_S."""
         now = time.monotonic()
         if self._channel is not None or not self._supervisor.is_idle:
             self._last_needed_at = now
@@ -151,7 +151,7 @@ class SupervisorServer:
             connection, _ = self._listener.accept()
         except (BlockingIOError, ConnectionError):
             return  # The peer has already disconnected.
-        except OSError:  # Too many open files. Without a pause, this process would take a whole processor.
+        except OSError:  # Too many open files. Back off to avoid a busy loop.
             self._loop.forget(self._listener.fileno())
             self._loop.call_later(CHECK_S, self._listen)
             return
@@ -172,7 +172,7 @@ class SupervisorServer:
         if isinstance(message, msg.Connect):
             self._welcome(channel, message)
         elif message is None or channel is not self._channel:
-            return  # An unknown message of a newer worker, or a message of a replaced worker.
+            return  # An unknown message from a newer worker, or a message from a replaced worker.
         elif isinstance(message, msg.Leave):
             if self._supervisor.is_idle:
                 self._loop.stop()
@@ -209,10 +209,10 @@ class SupervisorServer:
             self._supervisor.on_forget(message)
 
     def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
-        """Accept or decline a worker that has connected. An accepted connection replaces the previous one.
+        """Accept or decline a connecting worker. An accepted connection replaces the previous one.
 
-        A different worker is declined until the tasks of the previous worker are gone. At the first connection, the
-        processes that an earlier supervisor has left behind are killed.
+        A different worker is declined until the previous worker's tasks have exited. On the first connection, processes
+        left behind by a previous supervisor are killed.
         """
         if why := self._reason_to_decline(message):
             channel.send(msg.encode(msg.Declined(why)))
@@ -243,7 +243,7 @@ class SupervisorServer:
         self._supervisor.on_connect(message)
 
     def _reason_to_decline(self, message: msg.Connect) -> str:
-        """Why tasks cannot run as the user that this worker asks for. Empty if they can."""
+        """Return why tasks cannot run as the user that this worker requests, or "" if they can."""
         if message.user == SUBMITTER and not self._settings.submitters:
             return (
                 "tasks cannot run as the users who submitted them until root names their group: type `systemctl edit "
@@ -261,15 +261,15 @@ class SupervisorServer:
 
 
 def become(settings: SupervisorSettings) -> NoReturn:
-    """Replace this process with a supervisor. The new program lacks the CLI's modules, which would slow its forks."""
+    """Replace this process with a supervisor. The exec drops the CLI's modules, which would slow down forks."""
     command = subprograms.command("supervisor", msgspec.json.encode(settings).decode())
     os.execve(command[0], command, subprograms.environment(os.environ))  # noqa: S606
 
 
 def main(arguments: list[str]) -> None:
-    """The program. Its only argument is the JSON of SupervisorSettings."""
+    """Entry point. The only argument is SupervisorSettings as JSON."""
     settings = msgspec.json.decode(arguments[0], type=SupervisorSettings)
-    os.chdir("/")  # Tasks could enter our working directory through /proc/self/cwd, even below a private directory.
+    os.chdir("/")  # Tasks could enter our working directory via /proc/self/cwd, even if its parent is private.
     try:
         prepare()
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -281,7 +281,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _open_listener(settings: SupervisorSettings) -> socket.socket:
-    """The socket from the service manager, or a new one. Raises OSError."""
+    """Return the socket passed by the service manager, or create one. Raises OSError."""
     os.makedirs(settings.directory, 0o711, exist_ok=True)
     if os.environ.get("LISTEN_PID") == str(os.getpid()) and os.environ.get("LISTEN_FDS") == "1":
         os.set_inheritable(LISTEN_FD, False)
@@ -291,7 +291,7 @@ def _open_listener(settings: SupervisorSettings) -> socket.socket:
         os.unlink(settings.socket)
     before = os.umask(0o177)
     try:
-        # A long state directory does not fit into a Unix socket address, so use a descriptor.
+        # A long state directory path does not fit in a Unix socket address, so go through a descriptor.
         parent = os.open(os.path.dirname(settings.socket), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         listener.bind(f"/proc/self/fd/{parent}/{os.path.basename(settings.socket)}")
         os.close(parent)
@@ -304,8 +304,10 @@ def _open_listener(settings: SupervisorSettings) -> socket.socket:
 
 
 def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
-    """The pool of task users. Only the supervisor of the service has one, because daemons look for leases in its
-    directory."""
+    """Return the pool of task users, if any.
+
+    Only the service's supervisor has one, because daemons look for leases in its directory.
+    """
     if f"{settings.directory}/users" != user_pool.DIRECTORY:
         return None
     groups = task_user.groups
@@ -316,7 +318,7 @@ def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> Owner
 
 
 def _require_access(directory: str, identity: TaskIdentity) -> None:
-    """Raises ConfigError if this user cannot reach the directory."""
+    """Raise ConfigError if `identity` cannot traverse the path to `directory`."""
     for above in (Path(directory), *Path(directory).parents):
         status = above.stat()
         if identity.uid not in (0, status.st_uid) and not status.st_mode & 0o001:

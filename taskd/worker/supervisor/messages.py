@@ -1,11 +1,11 @@
-"""The messages between a worker and its supervisor: msgpack in frames, on a Unix stream socket.
+"""The messages between a worker and its supervisor: msgpack frames on a Unix stream socket.
 
-The worker sends Connect, gets Welcome, and sends Configure.
+The worker sends Connect, receives Welcome, and sends Configure.
 
-After an upgrade, the old supervisor still has the tasks that were running. If it has another PROTOCOL, the worker
-starts nothing there, and replaces it when those tasks have ended. So Configure, StartProcess and CommandLine can change
-freely, together with PROTOCOL. All other messages are only extended at their end, by fields with a default, and both
-sides ignore fields and messages that they do not know.
+After an upgrade, the old supervisor still has the running tasks. If its PROTOCOL differs, the worker starts nothing on
+it, and replaces it once those tasks have finished. Configure, StartProcess and CommandLine can therefore change freely,
+along with PROTOCOL. All other messages may only be extended by appending fields with defaults, and both sides ignore
+unknown fields and messages.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Kind = TypeVar("Kind")
 
 
 class SupervisorValue(Struct, array_like=True, frozen=True, gc=False):
-    """A value inside messages."""
+    """Base class for values nested in messages."""
 
 
 class SupervisorMessage(Struct, array_like=True, frozen=True, gc=False, tag=str.lower):
@@ -39,7 +39,7 @@ class SupervisorMessage(Struct, array_like=True, frozen=True, gc=False, tag=str.
 
 
 class ProcessLimits(SupervisorValue, frozen=True):
-    """What a task may use. None: no limit."""
+    """A task's resource limits. None means unlimited."""
 
     memory_bytes: int | None = None
     cpus: float | None = None
@@ -47,34 +47,34 @@ class ProcessLimits(SupervisorValue, frozen=True):
 
 
 class CacheKey(SupervisorValue, frozen=True):
-    """Names a directory that the tasks of one owner share: see cache.py."""
+    """Identifies a cache directory shared by the tasks of one owner: see cache.py."""
 
     kind: Literal["data", "environment", "downloads"]
     name: str = ""
 
 
 class CommandLine(SupervisorValue, frozen=True):
-    """What a shim runs. The supervisor does not decode it, because a user wrote it and it contains secrets."""
+    """What a shim runs. The supervisor never decodes it, because it is user input and contains secrets."""
 
     argv: tuple[str, ...]
     environment: dict[str, str]  # added to `Connect.environment`
-    cwd: str = ""  # relative to the private directory, where the command starts by default
+    cwd: str = ""  # relative to the scratch directory, where the command starts by default
     submit_dir: SubmitDir | None = None  # The command starts there if it runs as its submitter.
     runs_as_submitter: bool = False
     needs_home: bool = False
-    has_inputs: bool = False  # An open file has the results of earlier tasks. The process gets a copy as TASKD_INPUTS.
-    has_secret_path: bool = False  # PATH must not be in an error message.
+    has_inputs: bool = False  # A passed file holds dependency results. The process gets a copy as TASKD_INPUTS.
+    has_secret_path: bool = False  # PATH must not appear in error messages.
     umask: int = UMASK_DEFAULT
     input: bytes = b""  # standard input, unless it comes with `files`
     files: FileTransfer | None = None
     has_terminal: bool = False
     has_port: bool = False
     software: str = ""  # the directory of the environment that comes first in PATH
-    is_slurm_job: bool = False  # As in Slurm, all its processes get TERM at once.
+    is_slurm_job: bool = False  # As in Slurm, all its processes get SIGTERM simultaneously.
 
 
 class ReadRequest(SupervisorValue, frozen=True):
-    """What a shim reads, in place of a CommandLine. `socket` and `key` are as in EnterProcess."""
+    """Sent instead of a CommandLine to make a shim read files. `socket` and `key` are as in EnterProcess."""
 
     query: FileQuery
     socket: str
@@ -85,35 +85,41 @@ class ReadRequest(SupervisorValue, frozen=True):
 
 
 class Connect(SupervisorMessage, frozen=True):
-    """The first message: which worker this is. Supervisors of all versions can read it."""
+    """The first message, which identifies the worker. Supervisors of all versions can read it."""
 
     version: str
-    worker: str  # its store id, 32 hexadecimal digits
+    worker: str  # its store ID, 32 hexadecimal digits
     environment: dict[str, str]  # the base environment of every task; a task's own variables are added
     user: str = ""  # the user that the worker expects to run tasks. Empty: any
 
 
 class Configure(SupervisorMessage, frozen=True):
-    """The worker's settings for all processes that start from now on."""
+    """The worker's settings for all processes started from now on."""
 
-    cpus_are_shared: bool = False  # A task may use processors that others leave idle.
+    cpus_are_shared: bool = False  # A task may use CPUs that others leave idle.
     processes_max: int = 16_384  # limit for the processes of all tasks of one user
     nice: int = 0
     # Size limit for each output stream of a command. Beyond it, the oldest output is dropped.
     output_bytes_max: int = 1 << 30
     data_bytes_max: int = 10 << 30  # limit for the unpacked data of all owners
-    gpus: tuple[str, ...] | None = None  # the GPUs that the settings name; None: all that are found
-    scheduler_directory: str = ""  # where a scheduler on this machine has its state, if there is one: see disk_guard.py
+    gpus: tuple[str, ...] | None = None  # the GPUs specified in the settings; None: all detected GPUs
+    scheduler_directory: str = ""  # the state directory of this machine's scheduler, if any: see disk_guard.py
 
 
 class StartProcess(SupervisorMessage, frozen=True):
-    """Start a process. The first two open files that come with this message are stdout and stderr. A process that
-    is not a command inherits the next ones, up to six, as descriptors 3, 4 and so on. The last files belong to the
-    FileTransfer, followed by that of `CommandLine.has_inputs`. One more follows them: see start_ticket.py."""
+    """Start a process.
 
-    name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
+    The descriptors passed with this message are, in order:
+    - stdout and stderr;
+    - for a process that is not a command, up to six that it inherits as descriptors 3, 4 and so on;
+    - those of the FileTransfer;
+    - that of `CommandLine.has_inputs`;
+    - the start ticket (see start_ticket.py).
+    """
+
+    name: str  # an attempt's fencing token, or a unique name for a handler or function process
     command: bytes  # msgpack of a CommandLine, or of a ReadRequest
-    descriptors: int = 0  # how many open files come with this message, without the ticket
+    descriptors: int = 0  # number of descriptors passed with this message, excluding the ticket
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
     # are killed when the worker disconnects.
     is_command: bool = False
@@ -121,29 +127,29 @@ class StartProcess(SupervisorMessage, frozen=True):
     limits: ProcessLimits | None = None
     user: str = ""  # the submitter, if the process is to run as that user. Empty: the task user
     owner: str = ""
-    origin: str = ""  # Empty for handlers and calls of services, which never run as a user of the pool.
+    origin: str = ""  # Empty for handlers and service calls, which never run as a pool user.
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
-    grace_s: float = 0.0  # time between TERM and KILL: after the timeout, and for processes that outlive the first
-    # The directories of the cache that the process needs, each with the sizes in bytes of the archives that will be
-    # unpacked there. Only data has such sizes.
+    grace_s: float = 0.0  # from SIGTERM to SIGKILL: after the timeout, and for processes that outlive the main one
+    # The cache directories that the process needs, each with the sizes in bytes of the archives to unpack there. Only
+    # data directories have sizes.
     cached: dict[CacheKey, dict[str, int]] = {}
-    stored: int = 0  # for a process that is not a command: how many of its open files are only for its shim
-    # For a process that is not a command: the positions of the open files that it must not share with the worker. It
-    # gets a pipe in place of each, and the shim copies from that pipe to the file.
+    stored: int = 0  # non-commands only: how many of the descriptors are only for the shim
+    # Non-commands only: the positions of the descriptors that the process must not share with the worker. It gets a
+    # pipe in place of each, and the shim copies from the pipe to the file.
     piped: tuple[int, ...] = ()
     returns_files: bool = False
-    # The fencing token of the attempt whose private directory the process uses. For a new directory, this is `name`.
-    # Empty: the process gets a directory that is never kept.
+    # The fencing token of the attempt whose scratch directory the process uses; `name` for a new directory. If empty,
+    # the process gets a directory that is never retained.
     directory: str = ""
-    chain: str = ""  # for a command with `resume`: `ResumePlan.chain`, after which its directory is named
+    chain: str = ""  # for a `resume` command: `ResumePlan.chain`, which determines its directory name
     term_delay_s: float = 0.0  # see TaskSpec
-    task: str = ""  # for a command: the id of its task, as users type it
-    is_exec: bool = False  # a command of `taskd exec`, which also starts on a full disk
+    task: str = ""  # for a command: its task ID, as shown to users
+    is_exec: bool = False  # a `taskd exec` command, which starts even on a full disk
     is_fallback: bool = False  # see ResumePlan
 
     @property
     def reuses_directory(self) -> bool:
-        """Whether the process uses the private directory of an earlier attempt instead of a new one."""
+        """Whether the process uses an earlier attempt's scratch directory instead of a new one."""
         return self.directory not in ("", self.name)
 
     @property
@@ -152,34 +158,36 @@ class StartProcess(SupervisorMessage, frozen=True):
         return self.reuses_directory and not self.chain
 
     def owns_directory(self, *, has_resumed: bool) -> bool:
-        """Whether the directory belongs to this process, and so may be removed when the process ends.
+        """Whether the directory belongs to this process and so may be removed when it exits.
 
-        A new directory always does. That of an earlier attempt does only once the command has resumed in it.
+        A new directory always does. An earlier attempt's directory does only once the command has resumed in it.
         """
         return has_resumed or not self.reuses_directory
 
     @property
     def is_reader(self) -> bool:
-        """Whether the shim only reads the directory: see shim/reader.py. Its one open file is for the answer."""
+        """Whether the shim only reads the directory (shim/reader.py). Its single descriptor receives the response."""
         return self.reuses_directory and not self.is_command
 
 
 class TerminateProcess(SupervisorMessage, frozen=True):
-    """Send TERM to a process and its descendants."""
+    """Send SIGTERM to a process and its descendants."""
 
     name: str
 
 
 class KillProcess(SupervisorMessage, frozen=True):
-    """Kill a process and its descendants. A command's files are still delivered, unless `drops_files_because` gives a
-    reason for users."""
+    """Kill a process and its descendants.
+
+    A command's result files are still uploaded unless `drop_files_reason`, which is shown to users, is set.
+    """
 
     name: str
     drops_files_because: str = ""
 
 
 class SignalProcess(SupervisorMessage, frozen=True):
-    """Send a user's signal to processes of a command."""
+    """Send a user-requested signal to a command's processes."""
 
     name: str
     number: int
@@ -187,7 +195,7 @@ class SignalProcess(SupervisorMessage, frozen=True):
 
 
 class EnterProcess(SupervisorMessage, frozen=True):
-    """Connect the shim of a command to a stream, at the file process with this socket. `key`: see files/keys.py."""
+    """Connect a command's shim to a stream on the file server at `socket`. For `key`, see files/keys.py."""
 
     name: str
     stream: str
@@ -196,55 +204,57 @@ class EnterProcess(SupervisorMessage, frozen=True):
 
 
 class CheckMemory(SupervisorMessage, frozen=True):
-    """Kill a process and its descendants, with the outcome `oom`, if together they now use more memory than the limit.
-    This message is for handler processes, whose limit changes from call to call."""
+    """Kill a process and its descendants, with the outcome `oom`, if their combined memory exceeds the limit.
+
+    Used for handler processes, whose limit changes from call to call.
+    """
 
     name: str
     limit_bytes: int
 
 
 class Forget(SupervisorMessage, frozen=True):
-    """The ends of these attempts are in the worker's journal, so the supervisor can forget them."""
+    """Let the supervisor drop these attempts, whose outcomes the worker has journaled."""
 
     names: tuple[str, ...]
 
 
 class QueryGpus(SupervisorMessage, frozen=True):
-    """Asks for GpusChecked. Each call of nvidia-smi is killed after `time_max_s`."""
+    """Request a GpusChecked. Each nvidia-smi call is killed after `time_max_s`."""
 
     time_max_s: float
 
 
 class Leave(SupervisorMessage, frozen=True):
-    """Exit if nothing runs. A newer supervisor takes over, or the worker has stopped."""
+    """Exit if idle. Sent when a newer supervisor is taking over or the worker has stopped."""
 
 
 class Probe(SupervisorMessage, frozen=True):
-    """Asks for an Alive."""
+    """Request an Alive."""
 
 
 class CheckMachine(SupervisorMessage, frozen=True):
-    """Asks for a MachineChecked. `margin`: see machine_check.py."""
+    """Request a MachineChecked. For `margin`, see machine_check.py."""
 
     margin: int
 
 
 class CheckDirectories(SupervisorMessage, frozen=True):
-    """Asks for a DirectoriesChecked with the same `call`."""
+    """Request a DirectoriesChecked with the same `call`."""
 
     call: int
     query: StateQuery
 
 
 class FindUses(SupervisorMessage, frozen=True):
-    """Asks for a UsesFound with the same `call`."""
+    """Request a UsesFound with the same `call`."""
 
     call: int
     query: UseQuery
 
 
 class DataParts(Struct, array_like=True, frozen=True):
-    """Archives of one owner's data, by their names."""
+    """The names of one owner's data archives."""
 
     owner: str
     origin: str
@@ -252,14 +262,14 @@ class DataParts(Struct, array_like=True, frozen=True):
 
 
 class FindParts(SupervisorMessage, frozen=True):
-    """Asks for a PartsFound with the same `call`."""
+    """Request a PartsFound with the same `call`."""
 
     call: int
     parts: DataParts
 
 
 class TaskNeeds(SupervisorValue, frozen=True):
-    """What an attempt that is assigned to the worker will use."""
+    """The directories that an attempt assigned to the worker will use."""
 
     owner: str
     origin: str
@@ -268,9 +278,9 @@ class TaskNeeds(SupervisorValue, frozen=True):
 
 
 class ListStored(SupervisorMessage, frozen=True):
-    """Asks for a StoredListed with the same `call`, in which `needs` count as in use.
+    """Request a StoredListed with the same `call`, in which `needs` count as in use.
 
-    The answer waits for removals and measurements that have begun. None comes if they take more than LISTING_S_MAX.
+    The response waits for removals and measurements in progress. None is sent if they take longer than LISTING_S_MAX.
     """
 
     call: int
@@ -278,24 +288,24 @@ class ListStored(SupervisorMessage, frozen=True):
 
 
 class RemoveStored(SupervisorMessage, frozen=True):
-    """These items of one disk are evicted. The supervisor removes its own, unless they were used since the listing."""
+    """Evict these items from one disk. The supervisor removes those it manages, unless used since the listing."""
 
     device: int
     items: list[StoredItem]
 
 
 class RoomMade(SupervisorMessage, frozen=True):
-    """Answers RoomWanted."""
+    """The worker's response to a request for free disk space."""
 
     call: int
-    removable: DiskUsage  # what the worker could still delete from that disk, without the last rank
+    removable: DiskUsage  # what the worker could still delete from that disk, excluding the last rank
 
 
 # -- From the supervisor -----------------------------------------------------------------------------------------------
 
 
 class HeldProcess(SupervisorValue, frozen=True):
-    """An attempt that is running, or whose end is not yet in a worker's journal."""
+    """An attempt that is running, or whose outcome no worker has journaled yet."""
 
     name: str
     note: bytes
@@ -303,28 +313,28 @@ class HeldProcess(SupervisorValue, frozen=True):
 
 
 class Welcome(SupervisorMessage, frozen=True):
-    """The answer to Connect. The ends of held attempts that have ended follow as usual."""
+    """The response to Connect. Exit events for held attempts that have already finished follow as usual."""
 
     version: str
     pid: int
     user: str  # the user that runs tasks
-    no_groups_because: str = ""  # Why control groups cannot be used. Empty if they can.
+    no_groups_because: str = ""  # Why cgroups cannot be used. Empty if they can.
     held: tuple[HeldProcess, ...] = ()
-    killed: int = 0  # processes of an earlier supervisor that were ended
+    killed: int = 0  # number of processes killed that a previous supervisor left behind
     submitters: str = ""  # the group whose members' tasks run as their submitters. Empty: none
     protocol: int = 0
-    code_directory: str = ""  # the package or the executable. Tells two installations of one version apart.
+    code_directory: str = ""  # the package or executable path; distinguishes two installations of one version
 
 
 class Declined(SupervisorMessage, frozen=True):
-    """The answer of a supervisor that cannot serve this worker."""
+    """The response to Connect from a supervisor that cannot serve this worker."""
 
     reason: str
-    is_temporary: bool = False  # The worker should connect again in a moment.
+    is_temporary: bool = False  # The worker should retry shortly.
 
 
 class ProcessBegan(SupervisorValue, frozen=True):
-    """An attempt runs, or reports progress. Not sent for attempts that end within a moment."""
+    """An attempt has started or made progress. Not sent for attempts that finish almost immediately."""
 
     name: str
     started_utc: float
@@ -334,8 +344,10 @@ class ProcessBegan(SupervisorValue, frozen=True):
 
 
 class ProcessEnded(SupervisorValue, frozen=True):
-    """A process and all its descendants have ended. For a command, this is sent again to each new worker until a worker
-    sends Forget."""
+    """A process and all its descendants have exited.
+
+    For a command, this is resent to each new worker until one sends Forget.
+    """
 
     name: str
     outcome: int  # an Outcome
@@ -345,7 +357,7 @@ class ProcessEnded(SupervisorValue, frozen=True):
 
 
 class News(SupervisorMessage, frozen=True):
-    """Processes that have started, reported progress or ended."""
+    """A batch of process start, progress and exit events."""
 
     began: tuple[ProcessBegan, ...] = ()
     ended: tuple[ProcessEnded, ...] = ()
@@ -355,7 +367,7 @@ GpuPlatform = Literal["", "nvidia", "wsl", "jetson", "amd"]  # Empty: the kernel
 
 
 class GpuProcess(SupervisorValue, frozen=True):
-    """A compute process on a GPU. None or empty: the driver does not know."""
+    """A compute process on a GPU. Fields are None or empty if the driver does not report them."""
 
     pid: int | None
     program: str
@@ -363,7 +375,7 @@ class GpuProcess(SupervisorValue, frozen=True):
 
 
 class FoundGpu(SupervisorValue, frozen=True):
-    """One GPU as nvidia-smi lists it. None or empty: the driver does not know."""
+    """A GPU as listed by nvidia-smi. Fields are None or empty if the driver does not report them."""
 
     index: str
     uuid: str
@@ -377,7 +389,7 @@ class FoundGpu(SupervisorValue, frozen=True):
 
 
 class GpuListing(SupervisorValue, frozen=True):
-    """The answer of nvidia-smi: either GPUs or a fault. Without that program, it has neither."""
+    """The result of nvidia-smi: either GPUs or a fault, or neither if it is not installed."""
 
     gpus: tuple[FoundGpu, ...] = ()
     mig_instances: tuple[str, ...] | None = None  # their UUIDs; None if they are unknown
@@ -386,43 +398,43 @@ class GpuListing(SupervisorValue, frozen=True):
 
 
 class GpusChecked(SupervisorMessage, frozen=True):
-    """Answers QueryGpus."""
+    """The response to QueryGpus."""
 
     platform: GpuPlatform
     numbers: tuple[str, ...]  # all GPUs that were found, whether they work or not
     is_checked: bool = True  # False: the check is still running, or has failed with `error`.
     file_fault: Problem | None = None  # a device file that tasks cannot open
-    listing: GpuListing | None = None  # None: nvidia-smi has not answered.
-    error: str = ""  # why the check or nvidia-smi has not answered
-    card_ids: dict[str, str] = {}  # By number, for AMD. They serve as UUIDs, which not all of its cards have.
+    listing: GpuListing | None = None  # None if nvidia-smi gave no listing.
+    error: str = ""  # why the check or nvidia-smi gave no result
+    card_ids: dict[str, str] = {}  # AMD only, by number. Used in place of UUIDs, which some AMD cards do not have.
 
 
 class Alive(SupervisorMessage, frozen=True):
-    """Answers a Probe."""
+    """The response to Probe."""
 
 
 class MachineChecked(SupervisorMessage, frozen=True):
-    """What keeps the supervisor from starting processes."""
+    """The problems that prevent the supervisor from starting processes."""
 
     problems: list[Problem]
 
 
 class PartsFound(SupervisorMessage, frozen=True):
-    """Answers FindParts with the parts that are unpacked in the cache."""
+    """The response to FindParts: the parts that are unpacked in the cache."""
 
     call: int
     answers: list[str]
 
 
 class DirectoriesChecked(SupervisorMessage, frozen=True):
-    """Answers CheckDirectories."""
+    """The response to CheckDirectories."""
 
     call: int
     answers: list[DirectoryState]
 
 
 class UsesFound(SupervisorMessage, frozen=True):
-    """Answers FindUses."""
+    """The response to FindUses."""
 
     call: int
     answers: list[LastUse | None]
@@ -433,22 +445,25 @@ class DiskContent(SupervisorValue, frozen=True):
 
     disk: DiskState
     items: list[StoredItem]
-    passing: DiskUsage = NO_USAGE  # what copies and results take that are on their way
+    passing: DiskUsage = NO_USAGE  # space taken by snapshots and results that are being uploaded
 
 
 class StoredListed(SupervisorMessage, frozen=True):
-    """Answers ListStored."""
+    """The response to ListStored."""
 
     call: int
     answers: list[DiskContent]
 
 
 class RoomWanted(SupervisorMessage, frozen=True):
-    """A disk is short, or there are too many directories. Asks for a RoomMade with the same `call`."""
+    """Ask the worker to free space because a disk is low or there are too many directories.
+
+    The worker responds with a FreeSpaceResponse that has the same `call`.
+    """
 
     call: int
-    device: int  # of the private directories
-    need: DiskUsage  # the free room that a task needs there
+    device: int  # the device that holds the scratch directories
+    need: DiskUsage  # the free space that a task needs there
     is_low: bool = False  # below `DiskState.pressure_bytes`. Unless eviction helps, MachineChecked reports that.
 
 
@@ -495,7 +510,7 @@ _TAGS = {each.__name__.lower() for each in get_args(FromWorker | FromSupervisor)
 
 
 def decode(decoder: msgspec.msgpack.Decoder[Kind], frame: bytes) -> Kind | None:
-    """Decode a frame. Returns None for a message of a newer version. Raises msgspec.DecodeError."""
+    """Decode a frame, or return None for an unknown message from a newer version. Raises msgspec.DecodeError."""
     try:
         return decoder.decode(frame)
     except msgspec.ValidationError:

@@ -1,4 +1,4 @@
-"""Gives the tasks of each owner a system user of their own, from the pool (user_pool.py)."""
+"""Gives each owner's tasks a dedicated system user from the pool (user_pool.py)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ADVICE = "root can list them there with `taskd node users`, and free one with `t
 
 
 class OwnerUsers:
-    """The users of the pool that exist on this machine.
+    """The pool users that exist on this machine.
 
     Args:
         groups: The supplementary groups of each user.
@@ -34,12 +34,11 @@ class OwnerUsers:
 
     @property
     def exist(self) -> bool:
-        """Whether this machine has a pool."""
+        """Whether any pool user exists on this machine."""
         return bool(self._identities)
 
     def user_for(self, lease: Lease) -> TaskIdentity | str:
-        """The pool user for this owner and origin, which is lent now if necessary. Returns the reason as text if no
-        user is available."""
+        """Return the pool user for this owner and origin, leasing one if needed, or the reason none is available."""
         try:
             name = self._user_names_by_lease.get(lease)
             if name is None or self.leases.of(name) != lease:  # An administrator may have freed the user.
@@ -49,9 +48,9 @@ class OwnerUsers:
         return replace(self._identities[name], lent=(self.leases, lease))
 
     def _lend(self, lease: Lease) -> TaskIdentity | str:
-        """Lend the first free user of the pool to an owner. Returns that user, or the reason why none can be lent.
+        """Lease the first free pool user to an owner. Return that user, or the reason none is available.
 
-        Tasks submitted on workers may use only part of the pool, because a worker can invent owners.
+        Tasks submitted on workers may use only part of the pool, because a worker can make up owners.
         """
         from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
         if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:

@@ -1,7 +1,7 @@
-"""The directories of commands, from their start until they are removed, which may be long after their end.
+"""Manages the scratch directories of commands, from their start until removal, which may be long after they exit.
 
-A directory is made where it stays, so it survives whatever ends its command, a power cut included. The supervisor never
-opens a file in one: shims and helpers read, measure and empty it, as its user. See
+A directory is created at its final path, so it survives anything that kills its command, including a power loss. The
+supervisor never opens a file in one: shims and helpers read, measure and empty it as its user. See
 docs/decisions/0113-retention-and-eviction.md.
 """
 
@@ -34,40 +34,40 @@ from taskd.worker.supervisor.workdirs import Workdirs, become_owner
 
 PRIVATE_NAME = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")  # see `name_of`
 MEASURE_S_MAX = 60.0
-MEASURED_AT_ONCE = 1000  # The answer of a helper has to fit into a pipe.
-# A worker does not learn that a task has finished elsewhere. After this time, its directory ranks like any other.
+MEASURED_AT_ONCE = 1000  # A helper's result must fit in a pipe buffer.
+# A worker is not notified when a task finishes elsewhere. After this long, its directory ranks like any other.
 UNSAVED_S_MAX = 60 * 86_400.0
 _UNMEASURED = DiskUsage(0, 1)
 
 
 class KeptDirectory(Struct, array_like=True, gc=False):
-    """What the supervisor knows about a directory without reading it."""
+    """The supervisor's metadata about a retained scratch directory."""
 
     owner: str
     usage: DiskUsage
     ran_s: float  # how long its command ran
-    kept_utc: float  # when its command ended, or a retry protected it
+    kept_utc: float  # when its command exited, or a retry protected it
     is_unsaved: bool = False  # see `Rank.UNSAVED`
-    task: str = ""  # the id with which `taskd clean` removes it; empty if a crash has lost the record
-    displaced_from: str = ""  # its earlier name, if a later attempt has needed that
+    task: str = ""  # the task ID to pass to `taskd clean`; empty if lost in a crash
+    displaced_from: str = ""  # its former name, if a later attempt needed that name
 
 
 class _Index(Struct, forbid_unknown_fields=True):
-    """What is known about the directories. If this is lost or has another format, they count as unsaved work."""
+    """The persisted directory metadata. If it is missing or unreadable, all directories count as unsaved work."""
 
     kept: dict[str, KeptDirectory] = {}
 
 
 def name_of(directory: DirectoryId) -> str:
-    """The name on the disk: a digest of owner and origin, and one of the attempt. Sockets need short paths.
+    """Return a directory's on-disk name: short digests of (owner, origin) and of the attempt.
 
-    With `resume`, the chain of retries takes the place of the attempt.
+    Sockets need short paths. With `resume`, the retry chain takes the place of the attempt.
     """
     return f"{owner_digest(directory.owner, directory.origin)}-{_digest(directory.fence)}"
 
 
 def owner_digest(owner: str, origin: str) -> str:
-    """The value of `StoredItem.owner`."""
+    """Return the digest used as `StoredItem.owner`."""
     return _digest((owner, origin))
 
 
@@ -76,12 +76,12 @@ def _digest(value: object) -> str:
 
 
 def _owner_in(name: str) -> str:
-    """The digest of the owner, with which the name of a directory begins."""
+    """Return the owner digest with which a directory name starts."""
     return name.partition("-")[0]
 
 
 class PrivateDirectories:
-    """The directories in `path`, by `name_of`. The constructor raises OSError."""
+    """The scratch directories in `path`, by `scratch_name`. The constructor raises OSError."""
 
     def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str) -> None:
         self.holders = Holders(f"{path}.holders")
@@ -89,7 +89,7 @@ class PrivateDirectories:
         self._workdirs = workdirs
         self._path = path
         self._index_path = Path(f"{path}.index")
-        self._kept: dict[str, KeptDirectory] = {}  # all in which a command has started
+        self._kept: dict[str, KeptDirectory] = {}  # every directory in which a command has started
         self._in_use = Counter[str]()  # how many processes use each directory
         self.unmeasured: set[str] = set()
         self._names_to_remove: set[str] = set()
@@ -99,15 +99,15 @@ class PrivateDirectories:
         for name in filter(PRIVATE_NAME.fullmatch, os.listdir(path)):
             if name in index.kept:
                 self._kept[name] = index.kept[name]
-            else:  # It has probably lost its supervisor, and may hold the work of days.
+            else:  # Its supervisor probably died, and it may hold days of work.
                 self.keep(name, usage=None, ran_s=math.inf, is_unsaved=True)
 
     def find(self, directory: DirectoryId) -> str:
-        """The name of the directory that an attempt has now."""
+        """Return the current name of an attempt's directory."""
         return self.holders.directory_of(name_of(directory))
 
     def last_use(self, name: str) -> LastUse | None:
-        """When a directory of a task with `resume` was last used. None if it is gone, or is not such a directory."""
+        """Return the last use of a `resume` task's directory, or None if it is gone or is not such a directory."""
         if name not in self.holders or self.state(name) == "gone":
             return None
         is_clean = os.path.lexists(f"{self._path_of(name)}/{CLEAN}")
@@ -121,7 +121,7 @@ class PrivateDirectories:
         return name in self._kept and self._kept[name].is_unsaved
 
     def state(self, name: str) -> DirectoryState:
-        """Whether a directory is in use, kept or gone. It counts as gone until its command has started."""
+        """Return whether a directory is in use, kept or gone. It counts as gone until its command has started."""
         if name not in self._kept or not os.path.lexists(self._path_of(name)):
             return "gone"
         if name in self.holders and not self._has_work_directory(name):
@@ -137,31 +137,32 @@ class PrivateDirectories:
             return stat.S_ISDIR(os.lstat(f"{self._path_of(name)}/{WORK}").st_mode)
         return False
 
-    # -- For processes -------------------------------------------------------------------------------------------------
+    # -- Directory lifecycle -------------------------------------------------------------------------------------------
 
     def make(self, name: str, user: TaskIdentity, *, protects_displaced: bool = False) -> None:
-        """Make an empty directory that only this user can enter. Raises OSError.
+        """Create an empty directory that only `user` can enter. Raises OSError.
 
-        A kept directory of that name is displaced. One that the same owner has just given up is reused if it is empty.
+        A retained directory of that name is displaced. An empty directory of the same owner that is awaiting removal is
+        reused.
         """
-        # Attempts with `resume` share a name. And a worker that has lost its journal can get the same attempt again.
+        # `resume` attempts share a name, and a worker that lost its journal can receive the same attempt again.
         if name in self._kept and os.path.lexists(self._path_of(name)):
             self.displace(name, protects=protects_displaced)
         if name in self._kept or name in self._names_to_remove or os.path.lexists(self._path_of(name)):
             self.remove(name)
         spare = next((other for other in self._names_to_remove if _owner_in(other) == _owner_in(name)), None)
         if spare is not None and self._is_reusable(spare, user):
-            os.rename(self._path_of(spare), self._path_of(name))  # That costs a tenth of removing and making one.
+            os.rename(self._path_of(spare), self._path_of(name))  # Ten times cheaper than rmdir plus mkdir.
             self._names_to_remove.remove(spare)
             return
         os.mkdir(self._path_of(name), 0o700)
         os.chown(self._path_of(name), user.uid, user.gid)
 
     def displace(self, name: str, *, protects: bool = False) -> None:
-        """Rename a kept directory after its last attempt, so that it can still be fetched. Raises OSError.
+        """Rename a retained directory after its last attempt, so that it can still be fetched. Raises OSError.
 
-        It counts as unsaved work if it did before, or with `protects`. Each task has at most one such directory, so an
-        earlier one becomes an ordinary result.
+        It counts as unsaved work if it already did, or if `protects` is set. Each task has at most one such directory,
+        so any earlier one becomes an ordinary result.
         """
         new_name = self.holders.holder_of(name) or f"{_owner_in(name)}-{os.urandom(8).hex()}"
         os.rename(self._path_of(name), self._path_of(new_name))
@@ -179,16 +180,16 @@ class PrivateDirectories:
         self._is_index_saved = False
 
     def belongs_to(self, name: str, user: TaskIdentity) -> bool:
-        """Whether this user owns the directory. The setting for the task user may have changed since it was made.
+        """Whether `user` owns the directory. The task user setting may have changed since it was created.
 
-        Another user must not reuse the directory, because it would follow the links in there with its own rights.
+        Another user must not reuse the directory, because it would follow the symlinks there with its own privileges.
         """
         with contextlib.suppress(OSError):
             return os.lstat(self._path_of(name)).st_uid == user.uid
         return False
 
     def _is_reusable(self, name: str, user: TaskIdentity) -> bool:
-        """Whether a directory is as `make` would create it for this user: empty, with the same owner and mode."""
+        """Whether a directory is exactly as `create` would leave it for `user`: empty, with the same owner and mode."""
         with contextlib.suppress(OSError), os.scandir(self._path_of(name)) as dir_entries:
             status = os.lstat(self._path_of(name))
             return (status.st_uid, stat.S_IMODE(status.st_mode)) == (user.uid, 0o700) and next(
@@ -199,14 +200,14 @@ class PrivateDirectories:
     def acquire(self, name: str) -> str:
         """Protect a directory from eviction until `release`, and return its path.
 
-        The index omits directories that are in use, so it has to be saved again if this one is kept.
+        The index omits directories that are in use, so this marks it dirty if the directory is retained.
         """
         self._in_use[name] += 1
         self._is_index_saved = self._is_index_saved and name not in self._kept
         return self._path_of(name)
 
     def release(self, name: str) -> None:
-        """Undo one `acquire`. A kept directory can then return to the index, so the index has to be saved again."""
+        """Undo one `acquire`. A retained directory can then reappear in the index, so this marks the index dirty."""
         self._in_use[name] -= 1
         if not self._in_use[name]:
             del self._in_use[name]
@@ -221,7 +222,7 @@ class PrivateDirectories:
         self._kept[name].task = task
 
     def keep(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
-        """Record the end of a command in this directory. Without `usage`, a helper measures the directory."""
+        """Retain a directory after its command exits. If `usage` is None, a helper measures it later."""
         self.on_command_started(name)
         before = self._kept[name]
         self._kept[name] = replace(
@@ -232,19 +233,19 @@ class PrivateDirectories:
             self.unmeasured.add(name)
 
     def protect(self, name: str) -> None:
-        """Count a kept directory as unsaved work for the next UNSAVED_S_MAX, because a retry depends on it."""
+        """Treat a retained directory as unsaved work for the next UNSAVED_S_MAX, because a retry depends on it."""
         self._kept[name].is_unsaved = True
         self._kept[name].kept_utc = time.time()
         self._is_index_saved = False
 
     def give_up(self, name: str) -> None:
-        """Mark a directory for removal by the next `tidy`. Until then, `make` may reuse it for the same owner."""
+        """Mark a directory for removal by the next `clean_up`. Until then, `create` may reuse it for the same owner."""
         self._kept.pop(name, None)
         self._names_to_remove.add(name)
         self.holders.forget(name)
 
     def remove(self, name: str) -> None:
-        """Remove a directory: at once if it is empty, otherwise in the background."""
+        """Remove a directory: immediately if it is empty, otherwise in the background."""
         self._kept.pop(name, None)
         self.unmeasured.discard(name)
         self._names_to_remove.discard(name)
@@ -253,24 +254,24 @@ class PrivateDirectories:
         try:
             os.rmdir(path)
         except OSError:
-            with contextlib.suppress(OSError):  # It is gone, or the next supervisor finds it.
+            with contextlib.suppress(OSError):  # Either it is gone or the next supervisor will find it.
                 self._workdirs.discard(path, os.lstat(path).st_uid)
 
     def tidy(self) -> None:
-        """Remove the directories that were given up, and measure those of unknown size."""
+        """Remove the directories marked for removal, and measure those of unknown size."""
         for name in list(self._names_to_remove):
             self.remove(name)
         with contextlib.suppress(OSError):  # The next call tries again.
             self._measure_some()
 
-    # -- For the worker's evictions ------------------------------------------------------------------------------------
+    # -- Eviction ------------------------------------------------------------------------------------------------------
 
     @property
     def are_too_many(self) -> bool:
         return len(self._kept) > KEPT_PER_WORKER_MAX
 
     def items(self, needs: Iterable[TaskNeeds] = ()) -> list[StoredItem]:
-        """List the kept directories, so that the worker can choose which to evict.
+        """List the retained directories, so that the worker can choose which to evict.
 
         Directories that assigned attempts will use (`needs`) count as in use.
         """
@@ -293,7 +294,7 @@ class PrivateDirectories:
         return found
 
     def sizes_by_task(self) -> Counter[str]:
-        """The bytes that each task has in kept directories."""
+        """Return each task's total bytes in retained directories."""
         sizes = Counter[str]()
         for directory in self._kept.values():
             if directory.task:
@@ -301,20 +302,20 @@ class PrivateDirectories:
         return sizes
 
     def evict(self, items: Iterable[StoredItem]) -> None:
-        """Remove these directories, unless they were used after `items` has listed them."""
+        """Remove these directories, unless they were used after `list_items` listed them."""
         for item in items:
             known = self._kept.get(item.name)
             if known is not None and known.kept_utc == item.used_utc and item.name not in self._in_use:
                 self.remove(item.name)
 
     def _measure_some(self) -> None:
-        """Start a helper for unmeasured directories of one user, unless a helper runs. Raises OSError."""
+        """Start a helper that measures one user's unmeasured directories, unless one is running. Raises OSError."""
         if self._is_measuring or not self.unmeasured:
             return
         uids = self._next_to_measure()
         if not uids:
             return
-        uid = min(uids.values())  # Any one of the users. Later calls serve the others.
+        uid = min(uids.values())  # Pick any user; later calls handle the others.
         names = [name for name in uids if uids[name] == uid]
 
         def measure() -> bytes:
@@ -335,7 +336,7 @@ class PrivateDirectories:
         self._is_measuring = True
 
     def _next_to_measure(self) -> dict[str, int]:
-        """The names of some unmeasured directories, each with its owner's uid. Vanished directories are forgotten."""
+        """Return a batch of unmeasured directory names with their owners' UIDs, dropping any that have vanished."""
         uids = {}
         for name in sorted(self.unmeasured)[:MEASURED_AT_ONCE]:
             try:
@@ -344,10 +345,10 @@ class PrivateDirectories:
                 self.remove(name)
         return uids
 
-    # -- The index -----------------------------------------------------------------------------------------------------
+    # -- Index ---------------------------------------------------------------------------------------------------------
 
     def save(self) -> None:
-        """Write the index if it has changed. It leaves out the directories whose size is not known, or may change."""
+        """Write the index if it has changed, omitting directories whose size is unknown or may still change."""
         if self._is_index_saved:
             return
         unsettled = {*self._in_use, *self.unmeasured}

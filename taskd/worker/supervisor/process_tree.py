@@ -1,5 +1,7 @@
-"""Finds, measures and signals processes through /proc. Everything there is read as bytes, because tasks choose the
-names of their processes."""
+"""Finds, measures and signals processes through /proc.
+
+Everything in /proc is read as bytes, because tasks control the names of their processes.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +20,21 @@ from taskd.util.system import linux
 LEFTOVERS_S_MAX = 5.0  # How long a new supervisor waits for killed processes. The kernel may never release them.
 LEFTOVERS_POLL_S = 0.01
 
-# Some kernels lack these lists (CONFIG_PROC_CHILDREN). Then all processes of the machine have to be read.
+# Kernels without CONFIG_PROC_CHILDREN do not have these lists, so all processes must be scanned instead.
 _HAS_CHILDREN_LISTS = os.path.exists("/proc/thread-self/children")
 _STATUS_SIZE = re.compile(rb"\n(RssAnon|RssShmem|RssFile|VmSwap):\s+(\d+)")
-# A line of /proc/PID/maps for a file that is changed through memory, with its inode.
+# Matches a writable shared file mapping in /proc/PID/maps, and captures its inode.
 _SHARED_MAPPING = re.compile(rb" rw[x-]s \S+ \S+ (\d+) ")
 _INODE = re.compile(rb"\nino:\s+(\d+)")  # in /proc/PID/fdinfo, since Linux 5.14
 
 
 def children(parent: int | None = None) -> list[int]:
-    """The children of a process, by default of this one, including zombies."""
+    """Return the children of a process (default: this one), including zombies."""
     return _children_finder()(parent or os.getpid())
 
 
 def descendants(parent: int | None = None) -> list[int]:
-    """The children of a process, by default of this one, their children, and so on. Parents come first."""
+    """Return all descendants of a process (default: this one), parents first."""
     children_of = _children_finder()
     found = children_of(parent or os.getpid())
     for pid in found:  # The loop also visits the items that it appends.
@@ -41,7 +43,7 @@ def descendants(parent: int | None = None) -> list[int]:
 
 
 def is_descendant(pid: int, ancestor: int) -> bool:
-    """Whether a process is a child of `ancestor`, or a child of a child, and so on. False if it has ended."""
+    """Whether `pid` is a descendant of `ancestor`. False if it has exited."""
     while pid > 0:
         pid = parent_of(pid)
         if pid == ancestor:
@@ -50,13 +52,13 @@ def is_descendant(pid: int, ancestor: int) -> bool:
 
 
 def signal_groups(pids: Iterable[int], number: int) -> None:
-    """Send a signal once to the process group of each of these processes, but never to our own group.
+    """Signal the process group of each of `pids` once, but never our own group.
 
-    A signal to a group also reaches a process that is being forked at this moment.
+    Signaling a group also reaches a process that is being forked concurrently.
     """
     signalled: set[int] = set()
     for pid in pids:
-        # The process may have ended, or have become another user by sudo.
+        # The process may have exited, or switched users with sudo.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             group = os.getpgid(pid)
             if group == os.getpgrp():
@@ -67,32 +69,32 @@ def signal_groups(pids: Iterable[int], number: int) -> None:
 
 
 def name_of(pid: int) -> str:
-    """The name of a process as `ps` shows it; empty if it has ended."""
+    """Return a process's name as `ps` shows it, or "" if it has exited."""
     return _read(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
 
 
 def program_of(pid: int) -> str:
-    """The base name of the executable of a process. Unlike `name_of`, this is `bash` for a script of bash."""
+    """Return the base name of a process's executable. Unlike `name_of`, this is `bash` for a bash script."""
     return os.path.basename(_read_link(pid, "exe").removesuffix(" (deleted)")) or name_of(pid)
 
 
 def catches(pid: int, number: int) -> bool:
-    """Whether a process has a handler for a signal, which is not a real-time signal."""
+    """Whether a process has a handler for a standard (not real-time) signal."""
     fields = _fields_after_name(pid)
     return bool(fields and int(fields[31]) >> (number - 1) & 1)  # the bit mask `sigcatch` in proc(5)
 
 
 def pipe_of(pid: int, descriptor: int) -> str:
-    """A name for the pipe behind a descriptor, which is the same at both ends. Empty if it is not a pipe."""
+    """Return an identifier for the pipe behind a descriptor, the same at both ends, or "" if it is not a pipe."""
     target = _read_link(pid, f"fd/{descriptor}")
     return target if target.startswith("pipe:") else ""
 
 
 def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
-    """The inodes of the files below `directory` that these processes have open or mapped for writing.
+    """Return the inodes of the files under `directory` that these processes have open or mapped for writing.
 
-    The result also includes the files that they write elsewhere, because a container can show a file of the directory
-    under another path. Those inodes are read from /proc, because `stat` could hang on another disk.
+    Files that they write elsewhere are included too, because a container can expose the directory under another path.
+    Those inodes are read from /proc, because `stat` could hang on another disk.
     """
     found: set[int] = set()
     for pid in pids:
@@ -109,13 +111,13 @@ def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
 
 
 def stands_still(pid: int) -> bool:
-    """Whether all threads of a process are stopped, or have ended."""
+    """Whether all threads of a process are stopped or have exited."""
     lines = (_read(pid, f"task/{thread}/stat") for thread in _list(pid, "task"))
     return all(line.rpartition(b") ")[2][:1] in (b"T", b"t", b"Z", b"X", b"") for line in lines)
 
 
 def command_line_of(pid: int) -> bytes:
-    """The arguments of a process, separated by NUL; empty if it has ended."""
+    """Return a process's NUL-separated argv, or b"" if it has exited."""
     return _read(pid, "cmdline")
 
 
@@ -125,28 +127,27 @@ def is_running(pid: int) -> bool:
 
 
 def cpu_s(pid: int) -> float:
-    """The CPU time of a process, and of the children that it has waited for. 0 if the process has ended."""
+    """Return the CPU time of a process and its reaped children, or 0 if it has exited."""
     return sum(map(int, _fields_after_name(pid)[11:15])) / os.sysconf("SC_CLK_TCK")  # utime, stime, cutime, cstime
 
 
 def written_bytes(pid: int) -> int:
-    """What a process has written to files and pipes. 0 if the process has ended, or does not show it."""
+    """Return the bytes that a process has written to files and pipes, or 0 if it has exited or is inaccessible."""
     counters = dict(line.split(b": ") for line in _read(pid, "io").splitlines())
     return int(counters.get(b"wchar", 0))
 
 
 class ProcessMemory(NamedTuple):
-    """The pages of one process, including those that it shares with others."""
+    """The memory usage of one process, including pages that it shares with others."""
 
     own_bytes: int  # anonymous, shared and swapped pages
     file_bytes: int  # pages of mapped files, which the kernel can drop
 
 
 def memory_of(pid: int) -> ProcessMemory:
-    """The memory of one process; zero if it has ended.
+    """Return a process's memory usage, or zeros if it has exited.
 
-    This is quick to read, but counts shared pages in full. So the sum of `own_bytes` is an upper bound for
-    `used_bytes`.
+    This is fast but counts shared pages in full, so the sum of `non_file_bytes` is an upper bound for `used_bytes`.
     """
     for thread in _list(pid, "task"):  # The main thread may have exited.
         if sizes := {name: int(kib) << 10 for name, kib in _STATUS_SIZE.findall(_read(pid, f"task/{thread}/status"))}:
@@ -156,9 +157,9 @@ def memory_of(pid: int) -> ProcessMemory:
 
 
 def used_bytes(pids: Iterable[int]) -> int:
-    """The memory of these processes together, with each shared page counted once. In doubt it is too low."""
+    """Return the combined memory usage of these processes, counting shared pages once. Errs on the low side."""
     total = 0
-    largest_hidden = 0  # Processes that are not dumpable do not show what they share with each other.
+    largest_hidden = 0  # Non-dumpable processes do not reveal what they share with each other.
     for pid in pids:
         if not linux.share_memory(pid, parent_of(pid)):
             size = _proportional_bytes(pid)
@@ -170,10 +171,10 @@ def used_bytes(pids: Iterable[int]) -> int:
 
 
 def _proportional_bytes(pid: int) -> int | None:
-    """The proportional set size (PSS), in which a page that N processes share counts as 1/N for each.
+    """Return the proportional set size (PSS), in which a page shared by N processes counts as 1/N, or None on error.
 
-    Pages of mapped files are left out where the kernel lists them, because it can drop them at any time. A control
-    group does not kill a task for such pages either. See proc(5), smaps_rollup. None if it cannot be read.
+    File-backed pages are excluded where the kernel reports them, because it can drop them at any time. A cgroup would
+    not kill a task for such pages either. See smaps_rollup in proc(5).
     """
     sizes_kib = {}
     for line in _read_memory(pid, "smaps_rollup").splitlines():
@@ -186,7 +187,7 @@ def _proportional_bytes(pid: int) -> int | None:
 
 
 def _read_memory(pid: int, name: str) -> bytes:
-    """Read a /proc file about the memory of a process. If the main thread has exited, another thread's file is read."""
+    """Read a memory-related /proc file of a process, from another thread if the main thread has exited."""
     for thread in _list(pid, "task"):
         text = _read(pid, f"task/{thread}/{name}")
         if text and not text.startswith(b"0 "):
@@ -195,10 +196,10 @@ def _read_memory(pid: int, name: str) -> bytes:
 
 
 def end_leftovers(worker: str) -> int:
-    """Kill the processes that tasks of this worker have left under an earlier supervisor. Returns how many.
+    """Kill this worker's task processes left over from a previous supervisor, and return their count.
 
-    There are only any if that supervisor and their shim were both killed. Then no parent knows them any more, and
-    TASKD_WORKER in their environment is the only trace.
+    They exist only if both that supervisor and their shim were killed. No parent tracks them then, and TASKD_WORKER in
+    their environment is the only trace.
     """
     mark = f"TASKD_WORKER={worker}".encode()
     spared = set(_ancestors())
@@ -215,9 +216,9 @@ def end_leftovers(worker: str) -> int:
 
 
 def _kill_if_marked(pid: int, mark: bytes) -> bool:
-    """Kill a process if its environment has the NAME=VALUE pair `mark`. Returns whether the signal was sent."""
+    """Kill a process if its environment contains the NAME=VALUE pair `marker`. Return whether it was signaled."""
     try:
-        # Open the pidfd first, so that the signal cannot reach another process that reuses this id.
+        # Open the pidfd first, so that the signal cannot reach another process that reuses this PID.
         pidfd = linux.pidfd_open(pid)
     except OSError:
         return False
@@ -233,9 +234,9 @@ def _kill_if_marked(pid: int, mark: bytes) -> bool:
 
 
 def _children_finder() -> Callable[[int], list[int]]:
-    """A function that lists the children of a process, for one walk of the process tree.
+    """Return a function that lists a process's children, valid for one walk of the process tree.
 
-    It reads the kernel's lists of children if there are any. Otherwise it uses a snapshot of all processes.
+    It uses the kernel's children lists if available, and otherwise a snapshot of all processes.
     """
     if _HAS_CHILDREN_LISTS:
         return _listed_children
@@ -268,7 +269,7 @@ def _all_processes() -> Iterator[int]:
 
 
 def _ancestors() -> Iterator[int]:
-    """This process, its parent, and so on."""
+    """Yield the PID of this process, its parent, and so on."""
     pid = os.getpid()
     while pid > 0:
         yield pid
@@ -276,24 +277,24 @@ def _ancestors() -> Iterator[int]:
 
 
 def parent_of(pid: int) -> int:
-    """The id of the parent process. 0 if the process has ended."""
+    """Return the parent PID, or 0 if the process has exited."""
     fields = _fields_after_name(pid)
     return int(fields[1]) if fields else 0
 
 
 def group_of(pid: int) -> int:
-    """The id of the process group. 0 if the process has ended."""
+    """Return the process group ID, or 0 if the process has exited."""
     fields = _fields_after_name(pid)
     return int(fields[2]) if fields else 0
 
 
 def _fields_after_name(pid: int) -> list[bytes]:
-    """The fields of /proc/PID/stat after the name, which may contain spaces. Index 0 is field 3 in proc(5)."""
+    """Return the fields of /proc/PID/stat after the name, which may contain spaces. Index 0 is field 3 in proc(5)."""
     return _read(pid, "stat").rpartition(b")")[2].split()
 
 
 def _read(pid: int, name: str) -> bytes:
-    """The content of a /proc file of a process. Empty if the process has ended, or the file may not be read."""
+    """Read /proc/PID/NAME. Return b"" if the process has exited or the file is inaccessible."""
     try:
         with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
             return file.readall()

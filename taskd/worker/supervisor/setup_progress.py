@@ -1,7 +1,7 @@
-"""The time before a command starts, as the supervisor sees it: what its shim does, and whether that makes progress.
+"""The supervisor's view of a command's setup: which step its shim is in, and whether it is making progress.
 
-The shim names each step, and may then block. So the supervisor measures from outside, by what the step uses. The worker
-decides what follows without progress (worker/state/idle_time.py).
+The shim announces each step and may then block, so the supervisor measures progress externally from the step's resource
+usage. The worker decides what to do about a stall (worker/state/idle_time.py).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim_messages import Activity, SetupStep
 
 REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
-STARTING_S = 3.0  # The same for a process that needs no files. A busy machine can take so long to start it.
+STARTING_S = 3.0  # For a process that needs no files. A busy machine can take this long to start it.
 REPORT_EVERY_S = 1.0
-# The least work that counts as progress. A tool that only waits for a server, and tries again, does less in a minute.
+# The minimum work that counts as progress. A tool that only retries an unresponsive server does less in a minute.
 TOOL_CPU_S_MIN = 0.2
 TOOL_WRITTEN_BYTES_MIN = 64 << 10
 MACHINE_WRITTEN_BYTES_MIN = 16 << 20  # An idle machine writes less in a minute.
@@ -37,20 +37,20 @@ class SetupProgress:
         self._report_at = now + STARTING_S
 
     def begin(self, step: SetupStep, now: float) -> None:
-        """The shim has gone on to this step."""
+        """Record that the shim has moved on to `step`."""
         self.unpacked_bytes = 0
         self._step = step
         self._report_at = min(self._report_at, now + REPORT_AFTER_S)
         self._activity += 1
 
     def is_due(self, now: float) -> bool:
-        """Whether it is time for a report."""
         return now >= self._report_at
 
     def report(self, now: float) -> AttemptProgress:
-        """Return the progress of the current step for the worker, and schedule the next report.
+        """Return the current step's progress for the worker, and schedule the next report.
 
-        The activity counter rises if the step has done measurable work, which shows the worker that it is not stuck.
+        The activity counter increases if the step has done measurable work, which shows the worker that it is not
+        stuck.
         """
         self._report_at = now + REPORT_EVERY_S
         step = self._step
@@ -71,18 +71,18 @@ def _tool_cpu_s(shim_pid: int) -> float:
 
 
 def _tool_work(shim_pid: int) -> float:
-    """The work that the shim's tool, such as uv, has done so far, in units of the least work that counts as progress.
+    """Return the work done so far by the shim's tool, such as uv, in units of the minimum that counts as progress.
 
-    Written bytes count as well as CPU time, because a slow download takes hardly any CPU time.
+    Bytes written count as well as CPU time, because a slow download uses hardly any CPU.
     """
     written_bytes = sum(map(process_tree.written_bytes, process_tree.descendants(shim_pid)))
     return _tool_cpu_s(shim_pid) / TOOL_CPU_S_MIN + written_bytes / TOOL_WRITTEN_BYTES_MIN
 
 
 def _disk_work(shim_pid: int) -> float:
-    """How much the whole machine has written to its disks, in units of MACHINE_WRITTEN_BYTES_MIN.
+    """Return the machine's total disk writes, in units of MACHINE_WRITTEN_BYTES_MIN.
 
-    This stands in for the progress of a shim that waits for a sync, because such a shim does no measurable work itself.
+    This is a proxy for the progress of a shim that is blocked in a sync and so does no measurable work itself.
     """
     with contextlib.suppress(OSError), open("/proc/vmstat", encoding="ascii") as counters:
         for name, value in map(str.split, counters):

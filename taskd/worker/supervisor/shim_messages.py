@@ -1,4 +1,4 @@
-"""The messages between the supervisor and its shims. A shim is a fork of the supervisor, so both have one version."""
+"""The messages between the supervisor and its shims. A shim is a fork of the supervisor, so versions always match."""
 
 from __future__ import annotations
 
@@ -25,35 +25,38 @@ from taskd.worker.supervisor.messages import (
 
 
 class ProcessEnvironment(msgspec.Struct, frozen=True):
-    """What all processes of one worker's tasks have in common."""
+    """The variables and settings shared by all of a worker's task processes."""
 
     variables: dict[str, str]
     settings: Configure
 
 
 class Assign(SupervisorMessage, frozen=True):
-    """Run this process. Its open files come with the message, and after them `cgroup.procs` if it has a group,
-    and `cgroup.freeze` if it can be frozen."""
+    """Run this process.
+
+    Its descriptors are passed with the message, followed by `cgroup.procs` if it has a cgroup and `cgroup.freeze` if it
+    can be frozen.
+    """
 
     start: StartProcess
     has_cgroup: bool
-    memory_bytes: int | None  # a limit that the shim has to enforce, because no control group does
+    memory_bytes: int | None  # a limit that the shim must enforce because no cgroup does
     cached: dict[CacheKey, str]  # the path of each directory in `start.cached`
-    unpacked_parts: dict[str, str]  # for parts of data that is not unpacked yet: a directory that already has them
+    unpacked_parts: dict[str, str]  # for each part still to be unpacked: a directory that already contains it
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
     private_top: str  # the path for `start.directory`; empty if that is empty
-    memory_group: str = ""  # the path of the control group that counts the memory of the process, if there is one
+    memory_group: str = ""  # the path of the cgroup that accounts for the process's memory, if any
     has_freezer: bool = False
-    is_resumable: bool = False  # The private directory is that of a task with `resume`, also for `taskd exec`.
+    is_resumable: bool = False  # The scratch directory belongs to a `resume` task. Also set for `taskd exec`.
     data_view: str = ""  # see `WorkerCache.make_view`
 
 
-# What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.
+# How a step's progress is measured: by the shim's CPU time, its tool's CPU time, or disk writes.
 Activity = Literal["shim", "tool", "disk", "none"]
 
 
 class SetupStep(SupervisorMessage, frozen=True):
-    """What the shim does before it starts the command: see setup_progress.py. The time limit does not apply then."""
+    """The shim's current setup step: see setup_progress.py. The time limit does not apply during setup."""
 
     phase: Phase
     text: str  # for users: "installs 41 packages"
@@ -67,17 +70,17 @@ class SetupAdvanced(SupervisorMessage, frozen=True):
 
 
 class SetupEnded(SupervisorMessage, frozen=True):
-    """Follows one or more SetupStep. The time limit counts from now."""
+    """Follows the last SetupStep. The time limit starts now."""
 
 
 class CommandStarting(SupervisorMessage, frozen=True):
-    """Everything is in place. No code of the task runs before this message is sent."""
+    """Setup is complete. No task code runs before this message is sent."""
 
     is_in_private_directory: bool = False
 
 
 class ShimAlive(SupervisorMessage, frozen=True):
-    """Sent every few seconds from CommandStarting until the delivery or the end."""
+    """A heartbeat, sent every few seconds from CommandStarting until the delivery starts or the attempt finishes."""
 
 
 class ProgressRead(SupervisorMessage, frozen=True):
@@ -94,45 +97,45 @@ class MetricsRead(SupervisorMessage, frozen=True):
 
 
 class CopiesChanged(SupervisorMessage, frozen=True):
-    """A command with `resume` has started, or its directory was copied, or that is long overdue."""
+    """A `resume` command has started, a snapshot was taken, or a snapshot is long overdue."""
 
     status: CopyStatus
 
 
 class MemoryChanged(SupervisorMessage, frozen=True):
-    """The recent peak of the running command."""
+    """The running command's recent memory peak."""
 
     size_bytes: int
 
 
 class AssignmentEnded(SupervisorMessage, frozen=True):
-    """The process and its descendants have ended, and its results are stored."""
+    """The process and its descendants have exited, and its results are stored."""
 
     outcome: Outcome
     ended_utc: float
     report: Report
-    kept: DiskUsage | None = None  # the size of the directory, if it is worth keeping
-    lacks_room: bool = False  # True: the attempt could not start for lack of bytes or inodes.
+    kept: DiskUsage | None = None  # the directory's size, if it is worth retaining
+    lacks_room: bool = False  # The attempt could not start because the disk ran out of bytes or inodes.
     free_bytes_needed: int = 0  # in that case, if the shim knows it
 
 
 class DeliveryBegan(SupervisorMessage, frozen=True):
-    """The command has ended, and the shim turns to its files: see delivery.py.
+    """The command has exited, and the shim is processing its files: see delivery.py.
 
-    This is sent before it returns files, and before long work on those that are left. `ended` is the end so far.
+    Sent before uploading result files, and before any slow work on leftover files. `result` is the outcome so far.
     """
 
     ended: AssignmentEnded
 
 
 class DeliveryAdvanced(SupervisorMessage, frozen=True):
-    """Follows DeliveryBegan, while the files are packed and sent."""
+    """Follows DeliveryStarted while the files are packed and uploaded."""
 
     progress: DeliveryProgress
 
 
 class ShimIdle(SupervisorMessage, frozen=True):
-    """Nothing is left of the last assignment, so the shim can take another one."""
+    """The last assignment is fully cleaned up, so the shim can take another."""
 
 
 ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess | CheckMemory
@@ -157,11 +160,11 @@ FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)
 
 
 def memory_full(peak_bytes: int) -> ErrorInfo:
-    """The error of an attempt that the kernel has killed, although it has exceeded no limit of its own."""
+    """Build the error for an attempt that was OOM-killed without exceeding its limit."""
     size = f" at {format_size(peak_bytes)}" if peak_bytes else ""
     return error_info(MEMORY_FULL, f"the machine ran out of memory, and the task was killed{size}")
 
 
 def out_of_memory(limit_bytes: int) -> ErrorInfo:
-    """The error of an attempt that was killed because it exceeded its limit."""
+    """Build the error for an attempt that was killed for exceeding its memory limit."""
     return error_info("OutOfMemory", f"it used more than {format_size(limit_bytes)} and was killed: raise --memory")

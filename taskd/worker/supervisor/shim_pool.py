@@ -1,6 +1,6 @@
 """The supervisor's pool of shims.
 
-Idle shims are kept for a few seconds, because a fork costs as much as five short commands. A shim and its directory
+Idle shims are kept for a few seconds, because a fork costs as much as five short commands. Each shim and its directory
 serve only one owner.
 """
 
@@ -32,7 +32,7 @@ IDLE_MAX = 32  # Limit for idle shims, because they count against their user's p
 
 
 class ShimKey(Struct, frozen=True):
-    """A shim can be reused for the next assignment if both assignments have the same key."""
+    """The reuse key of a shim: assignments with equal keys can run in the same shim."""
 
     user: TaskIdentity
     owner: str
@@ -41,17 +41,17 @@ class ShimKey(Struct, frozen=True):
 
 
 class ShimListener(Protocol):
-    """Receives the events of one assignment. Nothing is called after AssignmentEnded or `on_shim_lost`."""
+    """Receives the events of one assignment. Nothing is called after AssignmentFinished or `on_shim_lost`."""
 
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
         """Handle a message from the shim."""
 
     def on_shim_lost(self, how: str) -> None:
-        """The shim has died or was stopped. `how` is a phrase such as "received signal 9 (Killed)"."""
+        """Called when the shim dies or is stopped. `cause` is a phrase such as "received signal 9 (Killed)"."""
 
 
 class ShimHandle:
-    """One shim, as the supervisor sees it."""
+    """The supervisor's handle to one shim."""
 
     def __init__(self, key: ShimKey, directory: str, pid: int, channel: FrameChannel) -> None:
         self.key = key
@@ -62,7 +62,7 @@ class ShimHandle:
         self.idle_since = 0.0  # monotonic
 
     def send(self, message: shim_msg.ToShim, files: Sequence[int] = ()) -> None:
-        """Send a message. This method takes ownership of the open `files`."""
+        """Send a message. Takes ownership of the descriptors in `files`."""
         self.channel.send(msg.encode(message), files)
 
 
@@ -77,7 +77,7 @@ class ShimPool:
         self._idle: list[ShimHandle] = []  # longest idle first
 
     def acquire(self, key: ShimKey, listener: ShimListener) -> ShimHandle:
-        """An idle or a new shim for one assignment. Raises OSError."""
+        """Return an idle or newly forked shim for one assignment. Raises OSError."""
         handle = next((idle for idle in reversed(self._idle) if idle.key == key), None)
         if handle is None:
             handle = self._fork(key)
@@ -87,7 +87,7 @@ class ShimPool:
         return handle
 
     def destroy(self, handle: ShimHandle, on_done: Callable[[bool], None]) -> None:
-        """Kill a shim and its orphans, and remove its directory. `on_done` gets whether all processes are gone."""
+        """Kill a shim and its orphans, and remove its directory. `on_done` is told whether all processes exited."""
         handle.listener = None
         handle.channel.close()
         if handle in self._idle:
@@ -100,7 +100,7 @@ class ShimPool:
         self._children.kill_tree(handle.pid, on_killed)
 
     def retire_idle(self, idle_s_max: float = IDLE_S_MAX) -> None:
-        """Let shims exit that have been idle for more than `idle_s_max`, or that exceed IDLE_MAX."""
+        """Retire the shims that have been idle for more than `idle_s_max`, and any beyond IDLE_MAX."""
         oldest_idle_since = time.monotonic() - idle_s_max
         while self._idle:
             has_expired = self._idle[0].idle_since <= oldest_idle_since
@@ -127,7 +127,7 @@ class ShimPool:
         except OSError:
             self._workdirs.remove(directory, key.user.uid)
             raise
-        # The end of the connection needs no action: the exit of the shim follows.
+        # A closed connection needs no handling, because the shim's exit follows.
         channel = FrameChannel(self._loop, stream, lambda frames: self._on_frames(handle, frames), lambda _: None)
         handle = ShimHandle(key, directory, pid, channel)
         return handle
@@ -147,7 +147,7 @@ class ShimPool:
                 listener.on_shim_message(message)
 
     def _on_exit(self, handle: ShimHandle, status: int) -> None:
-        handle.channel.read_rest()  # The shim may have reported an end before it died.
+        handle.channel.read_rest()  # The shim may have reported an outcome before it died.
         if handle.listener is not None:
             handle.listener.on_shim_lost(_describe_exit(status))
         else:

@@ -1,7 +1,7 @@
-"""The ticket of a request to start a process: an eventfd that the worker and the supervisor both have open.
+"""Start tickets: an eventfd shared by the worker and the supervisor that arbitrates one start request.
 
-Only one of them can take it. The supervisor takes it before it starts the process, and the worker takes it to withdraw
-the request. So a request that waits in the socket of a frozen supervisor can be withdrawn for certain.
+Only one side can take it. The supervisor takes it before starting the process, and the worker takes it to withdraw the
+request. A request stuck in the socket of a frozen supervisor can therefore be withdrawn reliably.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 
 
 def make_ticket() -> tuple[int, int]:
-    """Two descriptors of one new ticket. Raises OSError."""
+    """Create a ticket and return two descriptors for it. Raises OSError."""
     ticket = os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     try:
         return ticket, os.dup(ticket)

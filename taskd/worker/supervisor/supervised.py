@@ -1,11 +1,9 @@
-"""One attempt, or one process for handlers or functions, as the supervisor sees it: from the request to start it until
-its end is known.
+"""The supervisor's view of one attempt, or one handler or function process, from start request to outcome.
 
-The shim does the work. This side has what needs root (the control group), and steps in if the shim fails.
+The shim does the work. This side handles what needs root (the cgroup), and takes over if the shim fails.
 
-A process goes through *setup* (the shim prepares files and packages), the command itself, and
-*delivery* (the shim uploads the results). A shim is *overdue* if it has not reported the end in time after a kill or a
-timeout. The terms for disk space (*room*, *short*, *crowded out*) are defined in disk_room.py.
+A process goes through setup (the shim prepares files and packages), the command itself, and delivery (the shim uploads
+the results). A shim is overdue if it has not reported an outcome in time after a kill or timeout.
 """
 
 from __future__ import annotations
@@ -36,11 +34,11 @@ from taskd.worker.supervisor.private_directories import PrivateDirectories, name
 from taskd.worker.supervisor.setup_progress import STARTING, SetupProgress
 from taskd.worker.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
-# A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
+# A shim is considered hung, and is killed, if it has not reported its command's exit this long after the command was
 # due to be killed.
 OVERDUE_S = 5.0
-# A shim that is silent for this long is blocked, usually by a disk. It is reported and not killed, because its command
-# may have run for days.
+# A shim that is silent for this long is blocked, usually on a disk. It is reported rather than killed, because its
+# command may have run for days.
 SILENT_S = 10.0
 BLOCKED = AttemptProgress(None, "receives no reports from the process that monitors the task", "blocked")
 WAITS_FOR_DIRECTORY = AttemptProgress(
@@ -56,7 +54,7 @@ CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the files of other task
 
 
 class _CachePaths(NamedTuple):
-    """What a process gets from the worker's cache. `shim_msg.Assign` describes these paths."""
+    """The cache paths for one process. See `shim_msg.Assign` for their meanings."""
 
     directories: dict[msg.CacheKey, str]
     unpacked_parts: dict[str, str]
@@ -68,7 +66,10 @@ _NO_CACHE_PATHS = _CachePaths(directories={}, unpacked_parts={})
 
 
 class SupervisedProcess:
-    """One process of a task. `on_end` is called exactly once. The `files` are closed or passed to the shim."""
+    """One supervised task process.
+
+    `on_finished` is called exactly once. The descriptors in `files` are either closed or passed to the shim.
+    """
 
     def __init__(
         self,
@@ -89,12 +90,12 @@ class SupervisedProcess:
         self._disk_room = room
         self._began_at = 0.0  # monotonic
         self._free_at_start = NO_USAGE
-        self._lacks_room = False  # This and the next are from AssignmentEnded.
+        self._lacks_room = False  # This and the next field come from AssignmentFinished.
         self._free_bytes_needed = 0
         self._has_files_to_return = False
         self._directory_name = self._find_directory()
-        self._directory_waits = 0  # how often the directory was found in use
-        self._directory_path = ""  # the path of that directory, while this process uses it
+        self._directory_waits = 0  # how many times the directory was found in use
+        self._directory_path = ""  # the scratch directory's path, while this process uses it
         self._is_worth_keeping = False  # whether the command may have left something there
         self._directory_usage: DiskUsage | None = None  # of that directory, if the shim has measured it
         self._on_began = on_began
@@ -104,23 +105,23 @@ class SupervisedProcess:
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
         self._end_requested_at = math.inf
-        self._progress: AttemptProgress | None = None  # the last that was reported
+        self._progress: AttemptProgress | None = None  # as last reported
         self._copy_status: CopyStatus | None = None  # None until a command with `resume` has started
-        self._memory_peak_bytes = 0  # the last peak that the shim has reported
+        self._memory_peak_bytes = 0  # the last peak that the shim reported
         self._last_message_at = 0.0  # when the shim last sent a message
         self._progress_before_block = NO_PROGRESS
-        self._slot_freed_utc = 0.0  # when the command ended, if its delivery was reported. Later time is not its usage.
-        self._metrics: dict[str, float] = {}  # Each report of progress has them.
-        self._setup: SetupProgress | None = None  # None unless the shim prepares the command
+        self._slot_freed_utc = 0.0  # when the command exited, if its delivery was reported; usage stops there
+        self._metrics: dict[str, float] = {}  # included in every progress report
+        self._setup: SetupProgress | None = None  # set only during setup
         self._delivery: Delivery | None = None
         self._drops_files_because = ""
         self._is_preempted = False
-        self._kill_reason: ErrorInfo | None = None  # why the supervisor has killed the process
-        self._is_ending = False  # True: the shim no longer decides the outcome.
+        self._kill_reason: ErrorInfo | None = None  # why the supervisor killed the process
+        self._is_ending = False  # Once set, the shim no longer decides the outcome.
 
     @property
     def lacks_directory(self) -> bool:
-        """Whether the process needs the directory of an earlier attempt, which is gone."""
+        """Whether the process needs an earlier attempt's directory that no longer exists."""
         if not self.start.reuses_directory:
             return False
         return self._directories.state(self._directories.find(self._directory_id(self.start.directory))) == "gone"
@@ -129,9 +130,9 @@ class SupervisedProcess:
         return DirectoryId(self.start.owner, self.start.origin, fence)
 
     def _find_directory(self) -> str:
-        """The name of this process's private directory. Empty if it gets none that can be kept.
+        """Return the name of this process's scratch directory, or "" if it gets none that can be retained.
 
-        With `resume`, the directory is named after the chain of retries, so that all attempts share it.
+        With `resume`, the directory is named after the retry chain, so that all attempts share it.
         """
         if self.start.chain:
             return name_of(self._directory_id(self.start.chain))
@@ -139,12 +140,11 @@ class SupervisedProcess:
 
     @property
     def _is_resumable(self) -> bool:
-        """Whether the directory is that of a task with `resume`."""
+        """Whether the directory belongs to a `resume` task."""
         return bool(self.start.chain) or self._directory_name in self._directories.holders
 
     def waits_for_directory(self) -> bool:
-        """Whether this command cannot begin yet, because another process uses the directory of its task with `resume`.
-        If so, the wait is reported."""
+        """Whether this command must wait for another process to release its `resume` directory. Reports any wait."""
         if self._is_ending or self.lacks_directory:
             return False
         if not (self.start.is_command and self._is_resumable):
@@ -156,9 +156,9 @@ class SupervisedProcess:
         return True
 
     def waits_for_room(self) -> bool:
-        """Whether this command must wait until uploads of earlier results free disk space. If so, the wait is reported.
+        """Whether this command must wait for earlier result uploads to free disk space. Reports any wait.
 
-        The report shows activity only while those uploads advance, so the worker gives the attempt back if they stall.
+        The report shows activity only while those uploads advance, so the worker requeues the attempt if they stall.
         """
         if self._is_ending or not self.start.is_command or self.start.is_exec:
             return False
@@ -168,7 +168,7 @@ class SupervisedProcess:
         return bool(awaited)
 
     def renew_directory(self) -> None:
-        """Record that a command with `resume` still runs."""
+        """Update the last-use time of a running `resume` command's directory."""
         if self._copy_status is not None and self._delivery is None:
             self._directories.holders.renew(self._directory_name)
 
@@ -186,13 +186,13 @@ class SupervisedProcess:
         return self._delivery is not None
 
     def held(self) -> msg.HeldProcess:
-        """What a new worker has to know about this attempt."""
+        """Describe this attempt for a newly connected worker."""
         return msg.HeldProcess(self.start.name, self.start.note, self.started_utc)
 
     def begin(self, key: ShimKey, cgroups: Cgroups | None, cache: WorkerCache) -> None:
-        """Prepare the private directory, the cache and the control group, and assign the process to a shim.
+        """Prepare the scratch directory, cache and cgroup, and assign the process to a shim.
 
-        The process is refused if one of them is not available. Does nothing if the process has already been ended.
+        The process is rejected if any of them is unavailable. Does nothing if the process was already stopped.
         """
         if self._is_ending:
             return
@@ -204,7 +204,7 @@ class SupervisedProcess:
             return
 
         start = self.start
-        needs_cgroup = start.limits is not None or start.chain  # With `resume`, it is frozen while a copy is made.
+        needs_cgroup = start.limits is not None or start.chain  # `resume` tasks are frozen during snapshots.
         with self._abort_on_error():
             try:
                 if self._directory_name:
@@ -221,16 +221,16 @@ class SupervisedProcess:
             self._assign_to(self.shim, cache_paths, cgroups)
 
     def _refuse_directory_of_other_user(self) -> None:
-        """Refuse to start, because the directory of the earlier attempt belongs to another system user."""
+        """Reject the start because the earlier attempt's directory belongs to another system user."""
         if self.start.chain:
             with contextlib.suppress(OSError):
-                self._directories.displace(self._directory_name)  # The next attempt starts from a copy.
+                self._directories.displace(self._directory_name)  # The next attempt starts from a snapshot.
             self.refuse(JUST_GONE)
         else:
             self.refuse(OF_OTHER_USER)
 
     def _acquire_cache_paths(self, key: ShimKey, cache: WorkerCache) -> _CachePaths:
-        """Reserve the cached directories for the data and the environment of this process. Raises OSError."""
+        """Reserve the cache directories for this process's data and environment. Raises OSError."""
         start = self.start
         directories = cache.acquire(start.name, start.cached, key)
         needs_uv = any(wanted.kind == "environment" for wanted in directories)
@@ -242,7 +242,7 @@ class SupervisedProcess:
         )
 
     def _create_cgroup(self, key: ShimKey, cgroups: Cgroups) -> None:
-        """Create the control group, and open the files with which the shim joins and freezes it. Raises OSError."""
+        """Create the cgroup, and open the files that the shim uses to join and freeze it. Raises OSError."""
         limits = self.start.limits or msg.ProcessLimits()
         self._cgroup = cgroups.make(self.start.name, limits, key.common.settings.cpus_are_shared)
         self._open_files.append(self._cgroup.open_for_joining())
@@ -281,13 +281,13 @@ class SupervisedProcess:
         )
         shim.send(assignment, self._open_files)
         self._open_files = []
-        self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
+        self.start = replace(start, command=b"")  # Avoid leaking its secrets to shims forked later.
 
     @property
     def _overdue_s(self) -> float:
-        """How long the shim may take to report the end of a killed command, before the shim is killed too.
+        """How long the shim may take to report a killed command's exit before it is killed too.
 
-        The time is longer if files would be lost with the shim, because a command with much memory takes many seconds
+        This is longer if files would be lost with the shim, because a command with a lot of memory takes many seconds
         to die.
         """
         sends_files = self.start.returns_files or bool(self.start.chain)
@@ -298,30 +298,29 @@ class SupervisedProcess:
         return self._kill_reason is not None and self._kill_reason.type == "DiskFull"
 
     def _start_timeout(self) -> None:
-        """Set the time at which the shim is overdue if it has not enforced the task's time limit itself."""
+        """Set the deadline by which the shim must have enforced the task's time limit."""
         if self.start.timeout_s:
             until_kill_s = self.start.timeout_s + self.start.term_delay_s + self.start.grace_s
             self._timeout_overdue_at = time.monotonic() + until_kill_s + self._overdue_s
 
     def refuse_for_lack_of_directory(self) -> None:
-        """Refuse to start, because the directory of the earlier attempt is gone.
+        """Reject the start because the earlier attempt's directory is gone.
 
-        With `resume` this counts as a fault of the machine, so that the task gets another attempt, which starts from a
-        copy.
+        With `resume`, this is a machine error, so that the task gets another attempt that starts from a snapshot.
         """
         self.refuse(JUST_GONE if self.start.chain else GONE)
 
     def refuse(self, error: ErrorInfo) -> None:
-        """End with SPAWN_FAILED, because the process cannot be started."""
+        """Finish with SPAWN_FAILED because the process cannot be started."""
         self._abort(Outcome.SPAWN_FAILED, Report(error=error))
 
     def announce(self) -> None:
-        """Report the start to the worker, unless the process has already ended."""
+        """Report the start to the worker, unless the process has already finished."""
         if self.started_utc and not self._is_ending:
             self._on_began(msg.ProcessBegan(self.start.name, self.started_utc))
 
     def report_again(self) -> None:
-        """Repeat what was last reported. A worker that misses the end of the setup would give the attempt up."""
+        """Resend the latest status. A worker that missed the end of setup would abandon the attempt."""
         has_reported = self._progress is not None or self._copy_status is not None or self._memory_peak_bytes
         if has_reported and not self._is_ending:
             self._on_began(
@@ -341,11 +340,11 @@ class SupervisedProcess:
     # -- Signals and limits --------------------------------------------------------------------------------------------
 
     def terminate(self) -> None:
-        """Send TERM to the process and its descendants."""
+        """Send SIGTERM to the process and its descendants."""
         self._signal(msg.TerminateProcess(self.start.name))
 
     def preempt(self) -> None:
-        """Send TERM because the supervisor stops. The attempt runs again unless its command has already ended."""
+        """Send SIGTERM because the supervisor is stopping. The task runs again unless its command already exited."""
         self._is_preempted = self._is_preempted or self._delivery is None
         self.terminate()
 
@@ -353,8 +352,8 @@ class SupervisedProcess:
         """Kill the process and its descendants.
 
         Args:
-            error: The reason to report if the worker did not ask for this.
-            drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
+            error: The reason to report if the worker did not request the kill.
+            drop_files_reason: If set, a command's result files are not uploaded, for this reason.
         """
         self._kill_reason = self._kill_reason or error
         self._drops_files_because = self._drops_files_because or drops_files_because
@@ -365,12 +364,11 @@ class SupervisedProcess:
             self._cgroup.kill()
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
-        """Pass this request on to the shim."""
         if self.shim is not None and not self._is_ending:
             self.shim.send(message)
 
     def check_deadlines(self, now: float) -> None:
-        """Kill the shim if it is overdue at this monotonic time, and report the progress of the current phase."""
+        """Kill the shim if it is overdue at the monotonic time `now`, and report the current phase's progress."""
         if self._is_ending:
             return
         if self._delivery is not None:
@@ -389,7 +387,7 @@ class SupervisedProcess:
             self._report_progress(BLOCKED)
 
     def _check_delivery(self, delivery: Delivery, now: float) -> None:
-        """When a report is due: report the delivery's progress, or abort it if it has stalled or its files are dropped.
+        """If a report is due, report the delivery's progress, or abort it if it stalled or its files are dropped.
 
         A command that succeeded but loses its files normally runs again. It fails instead if it filled the disk itself.
         """
@@ -407,20 +405,17 @@ class SupervisedProcess:
             self._report_progress(progress)
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
-        """Ask the shim to send TERM or KILL. A process that has no shim yet ends at once, as preempted."""
+        """Ask the shim to send SIGTERM or SIGKILL. A process with no shim yet finishes immediately, as preempted."""
         self._end_requested_at = min(self._end_requested_at, time.monotonic())
         if self.shim is None:
-            self._abort(Outcome.PREEMPTED, Report())  # It still waits for its user, its directory or room.
+            self._abort(Outcome.PREEMPTED, Report())  # Still waiting for its user, directory or disk space.
         elif not self._is_ending:
             self.shim.send(message)
 
-    # -- What the shim reports -----------------------------------------------------------------------------------------
+    # -- Shim messages -------------------------------------------------------------------------------------------------
 
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
-        """Record what the shim reports, and pass progress on to the worker.
-
-        Any message shows that it is not blocked.
-        """
+        """Handle a shim message, and forward progress to the worker. Any message shows that the shim is not blocked."""
         self._last_message_at = time.monotonic()
         with self._abort_on_error():
             if self._is_blocked:
@@ -431,7 +426,7 @@ class SupervisedProcess:
                 self._metrics = message.metrics
                 self._report_progress(self._progress or NO_PROGRESS)
             elif isinstance(message, shim_msg.CopiesChanged):
-                if self._copy_status is None:  # The command has started, and the leader will hear of it.
+                if self._copy_status is None:  # The command has started, and the leader will be notified.
                     fence = self.start.name
                     self._directories.holders.hold(self._directory_name, name_of(self._directory_id(fence)), fence)
                 self._copy_status = message.status
@@ -459,11 +454,11 @@ class SupervisedProcess:
                 self._on_setup_message(self._setup, message)
 
     def _on_setup_message(self, setup: SetupProgress, message: shim_msg.FromShim) -> None:
-        """Follow the steps of the setup until the command starts. The time limit is suspended during these steps."""
+        """Track the setup steps until the command starts. The time limit is suspended during these steps."""
         if isinstance(message, shim_msg.SetupStep):
             self._timeout_overdue_at = math.inf
             setup.begin(message, self._last_message_at)
-            if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
+            if not self.start.is_command:  # The worker enforces a call's time limit and must suspend it now.
                 self._report_progress(setup.report(self._last_message_at))
         elif isinstance(message, shim_msg.SetupAdvanced):
             setup.unpacked_bytes = message.size_bytes
@@ -481,14 +476,14 @@ class SupervisedProcess:
                 self._report_progress(NO_PROGRESS)
 
     def on_shim_lost(self, how: str) -> None:
-        """End the attempt as lost, because its shim has died. It gets no new shim, because its command may have run."""
+        """Finish the attempt as lost because its shim died. It gets no new shim, since its command may have run."""
         self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the process that monitored it {how}")))
 
-    # -- The end -------------------------------------------------------------------------------------------------------
+    # -- Finishing -----------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _abort_on_error(self) -> Iterator[None]:
-        """End the attempt if the body raises, so that a bug in taskd cannot leave the attempt open for ever."""
+        """Abort the attempt if the block raises, so that a bug in taskd cannot leave it running forever."""
         try:
             yield
         except Exception as error:
@@ -499,7 +494,7 @@ class SupervisedProcess:
             self._abort(Outcome.EXCEPTION, Report(error=problem))
 
     def _abort(self, outcome: Outcome, report: Report, ended_utc: float = 0.0) -> None:
-        """End the attempt without the help of a shim. `ended_utc` is when its command has ended, if that is known."""
+        """Finish the attempt without its shim's help. `ended_utc` is when its command exited, if known."""
         if self._is_ending:
             return
         self._is_ending = True
@@ -517,7 +512,7 @@ class SupervisedProcess:
             self._shims.destroy(self.shim, on_killed)
 
     def _finish(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
-        """Release the open files, the control group and the private directory, and then report the end."""
+        """Release the descriptors, cgroup and scratch directory, and then report the outcome."""
         files = self._open_files
         self._open_files = []
         close_all(files)
@@ -525,7 +520,7 @@ class SupervisedProcess:
         self._cgroup = None
         if group is not None:
             report = replace(report, cpu_s=group.cpu_s() or report.cpu_s)
-            group.kill()  # Kill the processes that the shim could not end.
+            group.kill()  # Kill any processes that the shim could not.
             group.remove()
         if outcome is not Outcome.OK and self._kill_reason is not None:
             report = replace(report, error=self._kill_reason)
@@ -534,10 +529,10 @@ class SupervisedProcess:
         self._make_room_and_report_end(outcome, report, ended_utc)
 
     def _make_room_and_report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
-        """Report the end to the worker. If the attempt lacked room or leaves the disk short, ask for room first.
+        """Report the outcome, first asking the worker to free space if the attempt ran out or leaves the disk low.
 
-        The answer shows whether the attempt was crowded out. If so, it is reported as lost instead of failed. The
-        worker does not evict the inputs of this attempt meanwhile, so the next attempt finds them.
+        The response shows whether other files starved the attempt of space. If so, it is reported as lost instead of
+        failed. The worker does not evict this attempt's inputs in the meantime, so the next attempt finds them.
         """
         room = self._disk_room
         since = max(self._began_at, time.monotonic() - FULL_DISK_S)
@@ -550,7 +545,7 @@ class SupervisedProcess:
         need = DiskUsage(self._free_bytes_needed)
 
         def on_room_made() -> None:
-            """Arrange room for the next attempt. Report the end once any further request for room is answered."""
+            """Arrange space for the next attempt, and report the outcome once any further space request completes."""
             is_crowded_out = False
             if room.is_about_to_be_free(need):
                 room.hold_back(self.start.owner, need)
@@ -570,19 +565,19 @@ class SupervisedProcess:
         room.when_answered(on_room_made)
 
     def _has_run_out_of_room(self, outcome: Outcome, report: Report, since: float) -> bool:
-        """Whether the attempt failed for lack of disk space, without knowing how much it needed.
+        """Whether the attempt ran out of disk space without knowing how much it needed.
 
-        The supervisor's own measurement has to confirm this, because the task's error may be about another disk, or
-        invented. The answer is exact only once the removals that are under way have ended.
+        The supervisor's measurement must confirm this, because the task's error may concern another disk or be made up.
+        The result is exact only once the removals in progress have finished.
         """
-        if self._lacks_room:  # An installer removes its files when it fails, so the disk was full only for a moment.
+        if self._lacks_room:  # An installer removes its files when it fails, so the disk was full only briefly.
             return not self._free_bytes_needed and self._disk_room.was_short(self._began_at)
         has_disk_error = report.error is not None and report.error.type in _DISK_ERRORS
         has_failed = self.start.is_command and (outcome is Outcome.EXIT_NONZERO or has_disk_error)
         return has_failed and (self._has_filled_disk or self._disk_room.was_full(since))
 
     def _report_end(self, outcome: Outcome, report: Report, ended_utc: float) -> None:
-        """Add what only the supervisor knows to the outcome and the report, and pass them to `on_end`."""
+        """Add the supervisor's information to the outcome and report, and pass them to `on_finished`."""
         if report.left is not None and self._directories.state(self._directory_name) == "gone":
             report = replace(report, left=replace(report.left, is_lost=True))
         if self._copy_status is not None:
@@ -595,7 +590,7 @@ class SupervisedProcess:
         self._on_end(self, ended)
 
     def _keep_or_give_up_directory(self, outcome: Outcome, report: Report, ended_utc: float) -> bool:
-        """Keep or remove the private directory. Returns whether it is kept."""
+        """Retain or remove the scratch directory. Return whether it is retained."""
         self._directory_path = ""
         is_kept = self._is_worth_keeping
         if is_kept:
@@ -614,8 +609,8 @@ class SupervisedProcess:
     def _leaves_unsaved_work(self, outcome: Outcome, report: Report) -> bool:
         """Whether the directory holds work that exists nowhere else, and so must not be evicted.
 
-        Such work is a result that was not delivered, the state of a task with `resume` that has no final copy, or a
-        change that `taskd exec` has made to such a state.
+        That means results that were not uploaded, the state of a `resume` task with no final snapshot, or changes that
+        `taskd exec` made to such state.
         """
         has_results = self._has_files_to_return or (self.start.returns_files and report.exit_code == 0)
         if has_results and outcome is not Outcome.OK and report.files is None:

@@ -1,7 +1,7 @@
-"""The supervisor: starts the processes of one worker's tasks through shims, and outlives that worker.
+"""The supervisor: starts a worker's task processes through shims, and outlives that worker.
 
-Its list of attempts is the authoritative record of what runs on this machine. An ended attempt stays in the list until
-a worker has recorded it in its journal. The worker and its leader decide what follows from an end.
+Its list of attempts is the authoritative record of what runs on this machine. A finished attempt stays in the list
+until a worker has journaled it. The worker and its leader decide what happens next.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs
 
 NICE_MAX = 19
-ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
+ANNOUNCE_S = 0.01  # If a process exits sooner, only its exit is reported.
 MONITOR_S = 0.25
 TRIM_S = 10.0
 LISTING_POLL_S = 0.01
-STOP_GRACE_S = 10.0  # Time between TERM and KILL when the supervisor itself is stopped.
+STOP_GRACE_S = 10.0  # Delay from SIGTERM to SIGKILL when the supervisor itself is stopped.
 
 
 class _Ended(Struct, frozen=True):
@@ -56,16 +56,16 @@ class _Ended(Struct, frozen=True):
 
 
 class Supervisor:
-    """The processes of one worker. Raises OSError.
+    """Manages the task processes of one worker. Raises OSError.
 
     Args:
         send: Sends a message to the worker, if one is connected.
-        directory: Where the private directories of tasks are made.
-        cache_directory: Where data and environments are kept, on the same file system.
-        task_user: The user of handlers, and of all tasks if the worker names it or there is no pool.
-        owner_users: The pool.
-        submitters: The group whose members' tasks may run as themselves.
-        processes_max: The most processes for each user that a worker can configure.
+        directory: Where the tasks' scratch directories are created.
+        cache_directory: Where data and environments are cached, on the same file system.
+        task_user: Runs handlers, and all tasks if the worker specifies it or there is no user pool.
+        owner_users: The user pool.
+        submitters: The group whose members' tasks may run as their submitters.
+        processes_max: The highest per-user process limit that a worker can configure.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Supervisor:
         self._send = send
         self._task_user = task_user
         self._owner_users = owner_users
-        self._is_user_named = False  # whether the worker's settings name the task user
+        self._is_user_named = False  # whether the worker's settings specify the task user
         self._cgroups = cgroups
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
@@ -115,24 +115,23 @@ class Supervisor:
 
     @property
     def has_processes(self) -> bool:
-        """Whether anything runs."""
         return bool(self._processes)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing runs, and the worker has recorded every end."""
+        """Whether nothing is running and the worker has recorded every outcome."""
         return not self._processes and not self._ended_processes
 
     @property
     def held(self) -> tuple[msg.HeldProcess, ...]:
-        """The attempts that a new worker has to know."""
+        """The running and unrecorded attempts to hand over to a newly connected worker."""
         running = (process.held() for process in self._processes.values() if process.start.is_command)
         return (*running, *(ended.held for ended in self._ended_processes.values()))
 
-    # -- Workers come and go -------------------------------------------------------------------------------------------
+    # -- Worker connections --------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
-        """Send a new worker the ends that no worker has recorded, and the progress of the other processes."""
+        """Send a new worker the unrecorded outcomes and the status of the running processes."""
         self._process_environment = replace(
             self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
         )
@@ -144,18 +143,18 @@ class Supervisor:
         self._disk_room.on_new_worker()
 
     def on_disconnect(self) -> None:
-        """Kill the processes of handlers and functions, because no worker would read their results."""
+        """Kill handler and function processes, because no worker would read their results."""
         for process in list(self._processes.values()):
             if not process.start.is_command:
                 process.kill()
 
     def forget_all(self) -> None:
-        """Kill all attempts, and forget their ends. They belong to another worker."""
+        """Kill all attempts and discard their outcomes, because they belong to a previous worker."""
         self._ended_processes.clear()
         self._kill_all("its worker was replaced")
 
     def stop(self) -> None:
-        """End all attempts in order: TERM, and KILL after a while. They are reported as preempted."""
+        """Stop all attempts with SIGTERM, then SIGKILL after STOP_GRACE_S. They are reported as preempted."""
         self._is_stopping = True
         for process in list(self._processes.values()):
             process.preempt()
@@ -172,18 +171,17 @@ class Supervisor:
         for process in list(self._processes.values()):
             process.kill(drops_files_because=reason)
 
-    # -- Requests of the worker ----------------------------------------------------------------------------------------
+    # -- Worker requests -----------------------------------------------------------------------------------------------
 
     def on_configure(self, message: msg.Configure) -> None:
-        """Apply settings to processes that start from now on. A worker can only make our limits stricter."""
+        """Apply settings to processes started from now on. A worker can only tighten the supervisor's limits."""
         processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
         settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
         self._process_environment = replace(self._process_environment, settings=settings)
         self._gpus.configure(message.gpus)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
-        """Start a process, unless the worker has withdrawn the request, or a process with this name is already
-        known."""
+        """Start a process, unless the worker has withdrawn the request or the name is already known."""
         is_withdrawn = not take_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._ended_processes:
             close_all(files)
@@ -199,10 +197,7 @@ class Supervisor:
         message = process.start
 
         def begin(user: TaskIdentity | str | OSError) -> None:
-            """Start the process as `user`, now or after a wait.
-
-            A text or an error is the reason why there is no user.
-            """
+            """Launch the process as `user`, now or after a wait. A string or an error is why no user is available."""
             if isinstance(user, OSError):
                 process.refuse(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
                 return
@@ -221,7 +216,7 @@ class Supervisor:
 
         if self._is_stopping:
             process.preempt()
-        elif process.lacks_directory:  # Checked first, so that no user of the pool is lent in vain.
+        elif process.lacks_directory:  # Check this first, to avoid leasing a pool user needlessly.
             process.refuse_for_lack_of_directory()
         elif message.user:
             self._users.find(message.user, begin)
@@ -231,7 +226,7 @@ class Supervisor:
             begin(self._task_user)
 
     def on_terminate(self, message: msg.TerminateProcess) -> None:
-        """Send TERM to a process and its descendants."""
+        """Send SIGTERM to a process and its descendants."""
         if (process := self._processes.get(message.name)) is not None:
             process.terminate()
 
@@ -241,17 +236,16 @@ class Supervisor:
             process.kill(drops_files_because=message.drops_files_because)
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
-        """Pass a request on to the shim of its process."""
+        """Forward a request to the shim of its process."""
         if (process := self._processes.get(message.name)) is not None:
             process.pass_to_shim(message)
 
     def on_query_gpus(self, message: msg.QueryGpus) -> None:
-        """Check the GPUs with the environment of tasks, because the task user must not see the supervisor's
-        variables."""
+        """Check the GPUs with the tasks' environment, because the task user must not see the supervisor's."""
         self._gpus.query(self._process_environment.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
-        """Find out what keeps processes from starting, and what fills the disk."""
+        """Check for problems that prevent processes from starting, and for what is filling the disk."""
         of_homes = self._largest_home.problems() if self._largest_home is not None else []
 
         def on_checked(problems: list[Problem]) -> None:
@@ -275,7 +269,7 @@ class Supervisor:
         return [pressure_problem(self._directory, disk, directories)]
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """The names of those archives of a data set that are already unpacked in the cache. Empty after an error."""
+        """Return the archives in `parts` that are already unpacked in the cache, or [] on error."""
         try:
             return self._cache.unpacked(parts)
         except OSError:
@@ -284,7 +278,8 @@ class Supervisor:
     def check_directories(self, query: StateQuery) -> list[DirectoryState]:
         """Return the state of each queried directory.
 
-        With `query.removes`, also remove those that are kept and unused. With `query.protects`, protect them instead.
+        With `query.removes`, also remove those that are retained and unused. With `query.protects`, protect them
+        instead.
         """
         states: list[DirectoryState] = []
         for name in map(self._private_directories.find, query.directories):
@@ -296,33 +291,33 @@ class Supervisor:
         return states
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:
-        """When each queried directory of a task with `resume` was last used; None for a directory that is gone."""
+        """Return the last use of each queried `resume` directory, or None for one that is gone."""
         free_bytes = self._disk_room.measure().free.size_bytes
         uses = map(self._private_directories.last_use, map(self._private_directories.find, query.directories))
         return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
-        """Take part in an eviction, which the worker decides."""
+        """Handle an eviction message. The worker decides what to evict."""
         if isinstance(message, msg.RoomMade):
             self._disk_room.on_answer(message)
         elif isinstance(message, msg.RemoveStored):
             self._disk_room.on_eviction(message)
             self._private_directories.evict(item for item in message.items if item.kind == "directory")
-            with contextlib.suppress(OSError):  # The worker goes on with other items.
+            with contextlib.suppress(OSError):  # The worker continues with other items.
                 self._cache.evict(item for item in message.items if item.kind == "cache entry")
         else:
             self._private_directories.tidy()
             self._list_stored(message, self._changing_directories(), time.monotonic() + msg.LISTING_S_MAX)
 
     def _changing_directories(self) -> set[str]:
-        """The directories that are being removed or measured."""
+        """Return the directories that are being removed or measured."""
         return self._workdirs.being_removed | self._private_directories.unmeasured
 
     def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
-        """Send the worker the list of kept and cached directories, from which it chooses what to evict.
+        """Send the worker the list of retained and cached directories, from which it chooses what to evict.
 
-        The answer waits until the `awaited` directories are removed or measured, so that its sizes are right. If that
-        has not happened by `until`, no answer is sent.
+        The response waits until the `awaited` directories are removed or measured, so that its sizes are accurate. If
+        that does not happen by `deadline`, no response is sent.
         """
         if not awaited.isdisjoint(self._changing_directories()):
             if time.monotonic() < until:
@@ -335,7 +330,7 @@ class Supervisor:
         self._send(msg.StoredListed(request.call, contents))
 
     def on_forget(self, message: msg.Forget) -> None:
-        """Forget attempts whose ends are in the worker's journal."""
+        """Drop the attempts whose outcomes the worker has journaled."""
         for name in message.names:
             self._ended_processes.pop(name, None)
 
@@ -345,7 +340,7 @@ class Supervisor:
         self._send(msg.News(began=(began,)))
 
     def _on_end(self, process: SupervisedProcess, end: msg.ProcessEnded) -> None:
-        """Report the end of a process. The end of a command is also kept, until a worker has recorded it."""
+        """Report a process's exit. A command's outcome is also retained until a worker has recorded it."""
         del self._processes[end.name]
         self._cache.release(end.name)
         if process.start.is_command:
@@ -353,7 +348,7 @@ class Supervisor:
         self._send(msg.News(ended=(end,)))
 
     def _monitor(self) -> None:
-        """Several times a second: look for overdue shims, idle shims, a short disk, and a task that fills it."""
+        """Check for overdue shims, idle shims, low disk space and runaway writers. Runs every MONITOR_S."""
         self._loop.call_later(MONITOR_S, self._monitor)
         now = time.monotonic()
         for process in list(self._processes.values()):
@@ -369,7 +364,7 @@ class Supervisor:
             self._processes[name].kill(error)
 
     def _spooled_bytes(self) -> int:
-        """The disk space of the spool files, in which shims buffer the copies of tasks with `resume`."""
+        """Return the disk space used by the spool files in which shims buffer snapshots."""
         total_bytes = 0
         for process in self._processes.values():
             if process.start.chain and process.shim is not None:
@@ -378,7 +373,7 @@ class Supervisor:
         return total_bytes
 
     def _do_housekeeping(self) -> None:
-        """Every TRIM_S: update the records of the private directories, and remove unused groups and directories."""
+        """Update scratch directory records, and remove unused cgroups and directories. Runs every HOUSEKEEPING_S."""
         self._loop.call_later(TRIM_S, self._do_housekeeping)
         for process in self._processes.values():
             process.renew_directory()

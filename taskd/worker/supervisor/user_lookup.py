@@ -1,6 +1,6 @@
 """Looks up the users who submitted tasks.
 
-A helper process does the lookup, because a directory server that does not answer would block the supervisor.
+A helper process does the lookup, because an unresponsive directory server would block the supervisor.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from taskd.worker.supervisor.users import TaskIdentity, check_submitter
 
 ANSWER_S_MAX = 5.0
 REMEMBERED_S = 60.0
-# How long a refusal is cached. Short, because an administrator may be adding the user to the group right now.
+# Short, because an administrator may be adding the user to the group right now.
 REFUSAL_REMEMBERED_S = 5.0
 
 OnFound = Callable[[TaskIdentity | str | OSError], None]
@@ -25,17 +25,16 @@ _decoder: msgspec.msgpack.Decoder[TaskIdentity | str] = msgspec.msgpack.Decoder(
 
 
 class UserLookup:
-    """The members of `group`, whose tasks may run as themselves."""
+    """Looks up and caches the members of `group`, whose tasks may run as their submitters."""
 
     def __init__(self, children: ChildProcesses, group: str) -> None:
         self._children = children
         self._group = group
-        self._cache: dict[str, tuple[TaskIdentity | str, float]] = {}  # answers, and when they expire
+        self._cache: dict[str, tuple[TaskIdentity | str, float]] = {}  # (result, expiry time) by user name
         self._waiting_callbacks: dict[str, list[OnFound]] = {}
 
     def find(self, name: str, on_found: OnFound) -> None:
-        """Call `on_found` with the user, or with the reason why tasks cannot run as this user. If the answer is cached,
-        the call happens at once."""
+        """Call `on_found` with the user, or with the reason tasks cannot run as them. Synchronous on a cache hit."""
         now = time.monotonic()
         self._cache = {each: known for each, known in self._cache.items() if known[1] > now}
         if name in self._cache:
@@ -47,7 +46,7 @@ class UserLookup:
             self._start_lookup(name)
 
     def _start_lookup(self, name: str) -> None:
-        """Look the user up in a helper process, which writes its answer to a pipe."""
+        """Look up the user in a helper process, which writes the result to a pipe."""
         try:
             read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         except OSError as error:
@@ -76,7 +75,7 @@ class UserLookup:
             on_found(error)
 
     def _on_answer(self, name: str, answer: TaskIdentity | str) -> None:
-        """Cache the user or the reason for refusing it, and pass it to all callers that wait for this name."""
+        """Cache the user or the rejection reason, and pass it to all callers waiting for this name."""
         remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S
         self._cache[name] = answer, time.monotonic() + remembered_s
         for on_found in self._waiting_callbacks.pop(name):
@@ -84,7 +83,7 @@ class UserLookup:
 
 
 def _write_answer(pipe: int, name: str, group: str) -> None:
-    """Look up the user and write the answer to the pipe. Runs in the helper process."""
+    """Look up the user and write the result to the pipe. Runs in the helper process."""
     answer: TaskIdentity | str
     try:
         answer = check_submitter(name, group)

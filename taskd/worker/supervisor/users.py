@@ -1,7 +1,7 @@
-"""The user that a task runs as, and how a new process becomes that user.
+"""The user that a task runs as, and how a new process switches to that user.
 
-The supervisor itself never switches to another user, because any task of that user could then kill it. So it forks
-first. The new process loses its capabilities with the switch, and `no_new_privs` keeps it from gaining any.
+The supervisor itself never switches users, because any task of that user could then kill it, so it forks first. The new
+process loses its capabilities in the switch, and `no_new_privs` prevents it from gaining any.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from taskd.errors import ConfigError
 from taskd.util.system import linux
 from taskd.util.system.user_pool import Lease, Leases
 
-SUBMITTER_UID_MIN = 1000  # Smaller ids belong to services.
+SUBMITTER_UID_MIN = 1000  # Lower UIDs belong to services.
 _UMASK = 0o022
 _RESTORED_BY_POPEN = (signal.SIGPIPE, signal.SIGXFSZ)
 _NO_LOGIN = ("nologin", "false")
@@ -34,11 +34,11 @@ class TaskIdentity(Struct, frozen=True):
     groups: tuple[int, ...]
     home: str
     shell: str
-    lent: tuple[Leases, Lease] | None = None  # for a user of the pool
+    lent: tuple[Leases, Lease] | None = None  # set for a pool user
 
     @classmethod
     def named(cls, name: str) -> TaskIdentity:
-        """The user that root's unit or the settings name. Raises ConfigError for root and for unknown users."""
+        """Look up the user specified by the systemd unit or the settings. Raises ConfigError if root or unknown."""
         try:
             return _look_up(name)
         except ValueError as error:
@@ -46,15 +46,15 @@ class TaskIdentity(Struct, frozen=True):
 
     @classmethod
     def own(cls) -> TaskIdentity:
-        """The user of this process."""
+        """Return the user of this process."""
         try:
             return _identity(pwd.getpwuid(os.getuid()), tuple(os.getgroups()))
-        except KeyError:  # The user id has no passwd record, as in a container started with a numeric user.
+        except KeyError:  # The UID has no passwd entry, as in a container started with a numeric user.
             home = os.environ.get("HOME", "/")
             return cls(str(os.getuid()), os.getuid(), os.getgid(), tuple(os.getgroups()), home, "/bin/sh")
 
     def environment(self) -> dict[str, str]:
-        """The variables that name the user."""
+        """Return the environment variables that describe the user."""
         return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name, "SHELL": self.shell}
 
     def become(self, processes_max: int) -> None:
@@ -73,17 +73,17 @@ class TaskIdentity(Struct, frozen=True):
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
-        # After the switch, the kernel keeps the inheritable capabilities, and on request all others too.
+        # After the switch, the kernel retains the inheritable capabilities and, if requested, all others too.
         linux.drop_capabilities()
-        # `free_user` ends the lease, and then kills the user's processes. It cannot find one that is still root.
+        # `free_user` revokes the lease and then kills the user's processes. It would miss one that is still root.
         if self.lent is not None and self.lent[0].of(self.name) != self.lent[1]:
             raise PermissionError(errno.EPERM, f"{self.name} has just been freed")
 
 
 def prepare() -> None:
-    """Reset what all tasks inherit from this process: default signal handling, the usual umask, and no core dumps.
+    """Reset what all tasks inherit from this process: default signal handling, the default umask, and no core dumps.
 
-    Call this once at the start. Raises OSError, ValueError.
+    Call this once at startup. Raises OSError or ValueError.
     """
     for number in signal.valid_signals():
         if signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_POPEN:
@@ -94,8 +94,10 @@ def prepare() -> None:
 
 
 def check_submitter(name: str, group: str) -> TaskIdentity:
-    """The user who submitted a task, if tasks may run as that user here. Raises ValueError with the reason. May have to
-    wait for a server that knows the users: see UserLookup."""
+    """Return a task's submitter if tasks may run as that user here; otherwise raise ValueError with the reason.
+
+    May block on a directory server: see UserLookup.
+    """
     identity = _look_up(name)
     if identity.uid < SUBMITTER_UID_MIN:
         raise ValueError(f"the user id {identity.uid} is below {SUBMITTER_UID_MIN}, in the range for system accounts")
@@ -111,7 +113,7 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
 
 
 def _look_up(name: str) -> TaskIdentity:
-    """The user with exactly this name. Raises ValueError if there is none, or if it is root or in root's group."""
+    """Return the user with exactly this name. Raises ValueError if there is none, or it is root or in root's group."""
     try:
         account = pwd.getpwnam(name)
     except (KeyError, ValueError):  # ValueError: the name contains a NUL.

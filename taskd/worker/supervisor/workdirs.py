@@ -1,7 +1,7 @@
-"""The directories of shims. Each has one owner, and contains TMPDIR and the small files of one attempt at a time.
+"""Manages shim directories. Each has one owner, and holds TMPDIR and the small files of one attempt at a time.
 
-A shim empties its directory itself. If it cannot, a helper process does it. Both have only the rights of the owner,
-because a task's tree can contain links to anywhere, and can change while it is removed.
+A shim empties its own directory; if it cannot, a helper process does. Both have only the owner's privileges, because a
+task's tree can contain symlinks to anywhere and can change during removal.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class Workdirs:
-    """The directories below `path`. Those of an earlier supervisor are removed. Raises OSError."""
+    """The shim directories under `path`. Those left by a previous supervisor are removed. Raises OSError."""
 
     def __init__(self, children: ChildProcesses, path: str) -> None:
-        self.being_removed: set[str] = set()  # the paths that a helper removes, or is about to
+        self.being_removed: set[str] = set()  # paths that a helper is removing or will remove
         self._children = children
         self._path = path
         self._last_number = 0
-        self._paths_to_remove: defaultdict[int, list[str]] = defaultdict(list)  # by user id
-        self._uids_with_helper: set[int] = set()  # user ids for which a helper runs
-        self._failed_removals: dict[str, int] = {}  # the user id of each path that its helper has not emptied
+        self._paths_to_remove: defaultdict[int, list[str]] = defaultdict(list)  # by UID
+        self._uids_with_helper: set[int] = set()
+        self._failed_removals: dict[str, int] = {}  # the UID of each path that its helper failed to empty
         os.makedirs(path, 0o711, exist_ok=True)
-        os.chmod(path, 0o711)  # noqa: S103  # the user of a task passes through to the task's own directory
+        os.chmod(path, 0o711)  # noqa: S103 # task users must be able to traverse it
         for dir_entry in os.scandir(path):
             if dir_entry.name.isdecimal():
                 self._last_number = max(self._last_number, int(dir_entry.name))
                 self.remove(dir_entry.path, dir_entry.stat(follow_symlinks=False).st_uid)
 
     def make(self, uid: int, gid: int) -> str:
-        """The path of a new directory that only this user can enter. Raises OSError."""
+        """Create a directory that only this user can enter, and return its path. Raises OSError."""
         self._last_number += 1
         path = f"{self._path}/{self._last_number}"
         os.mkdir(path, 0o700)
@@ -46,9 +46,9 @@ class Workdirs:
         return path
 
     def discard(self, path: str, uid: int) -> None:
-        """Remove a directory of this user that `make` has not created. Raises OSError.
+        """Remove a directory of this user that did not come from `create`. Raises OSError.
 
-        The directory is renamed first, so its path can be used again at once.
+        The directory is renamed first, so its path can be reused immediately.
         """
         self._last_number += 1
         moved = f"{self._path}/{self._last_number}"
@@ -57,12 +57,12 @@ class Workdirs:
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
-            moved = f"{path}.{self._last_number}"  # The directories of tasks have their own disk.
+            moved = f"{path}.{self._last_number}"  # Task directories are on a separate disk.
             os.rename(path, moved)
         self.remove(moved, uid)
 
     def remove(self, path: str, uid: int) -> None:
-        """Remove a directory of this user: at once if it is empty, otherwise in the background."""
+        """Remove a directory of this user: immediately if it is empty, otherwise in the background."""
         try:
             os.rmdir(path)
         except OSError as error:
@@ -77,9 +77,9 @@ class Workdirs:
             self.remove(*self._failed_removals.popitem())
 
     def _start_helper(self, uid: int) -> None:
-        """Empty a user's unwanted directories in a helper process with that user's rights, and then remove them.
+        """Empty a user's queued directories in a helper process running as that user, and then remove them.
 
-        Each user has at most one helper. When it ends, the next one starts for the directories added meanwhile.
+        Each user has at most one helper. When it exits, another starts for any directories queued in the meantime.
         """
         if uid in self._uids_with_helper or uid not in self._paths_to_remove:
             return
@@ -100,26 +100,26 @@ class Workdirs:
             self._uids_with_helper.discard(uid)
             self._start_helper(uid)
 
-        with contextlib.suppress(OSError):  # No process can be started now. The next helper takes these paths too.
+        with contextlib.suppress(OSError):  # The fork failed. The next helper picks up these paths.
             self._children.run_helper(work, REMOVE_S_MAX, on_end)
             self._uids_with_helper.add(uid)
             del self._paths_to_remove[uid]
 
 
 def become_owner(uid: int) -> None:
-    """Give a helper process only the rights of the owner of a directory. Raises OSError."""
+    """Drop a helper process's privileges to those of a directory's owner. Raises OSError."""
     if os.geteuid() == 0:
         os.setgroups(())
         os.setresgid(_NO_GROUP, _NO_GROUP, _NO_GROUP)
         os.setresuid(uid, uid, uid)
-    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper has a copy of the supervisor's memory.
 
 
 def remove_contents(path: str) -> bool:
-    """Remove everything in a directory, whatever its permissions are. Returns whether the directory is empty now.
+    """Remove everything in a directory, regardless of permissions. Return whether the directory is now empty.
 
-    Subdirectories are moved to the top before they are emptied. So there is no recursion and no long path, however deep
-    the tree is, and nothing below a mount point is touched.
+    Subdirectories are moved to the top level before they are emptied. This avoids recursion and long paths however deep
+    the tree is, and touches nothing under a mount point.
     """
     try:
         os.chmod(path, 0o700)
@@ -141,7 +141,7 @@ def remove_contents(path: str) -> bool:
 
 
 def _flatten(top: int, name: str, pending: list[str]) -> None:
-    """Remove the directory `name` in `top`. Its subdirectories move to `top`, and are added to `pending`."""
+    """Remove the directory `name` in `root_fd`, moving its subdirectories to `root_fd` and onto `pending`."""
     try:
         os.rmdir(name, dir_fd=top)  # Most are empty.
         return

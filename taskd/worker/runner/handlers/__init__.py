@@ -1,1 +1,1 @@
-"""Python handlers: their processes, and the calls that these get."""
+"""Python handlers: the process pool and call dispatch."""

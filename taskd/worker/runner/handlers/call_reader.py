@@ -1,6 +1,6 @@
-"""Reads the calls that the pool sends to a handler process, and the open files with the results of earlier tasks.
+"""Reads the calls that the pool sends to a handler process, along with descriptors for upstream results.
 
-A call reads such a file through /proc. So its path is not a secret: only the user of this process can open it.
+A call reads such a file through /proc, so its path is not a secret: only this process's user can open it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ANCILLARY_BYTES = socket.CMSG_SPACE(FRAME_FILES_MAX * array.array("i").itemsize
 
 
 class _OpenInputs:
-    """A file of inputs, which is closed when no call refers to it any more."""
+    """An open inputs file, closed once no call references it."""
 
     def __init__(self, descriptor: int) -> None:
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
@@ -30,7 +30,7 @@ class _OpenInputs:
 
 
 class _VariablesWithInputs(dict[str, str]):
-    """The variables of a call. They keep its file open, whether the call is made, dropped or given back."""
+    """A call's variables. They keep its inputs file open, whether the call is run, dropped or requeued."""
 
     def __init__(self, variables: dict[str, str], inputs: _OpenInputs) -> None:
         super().__init__(variables | {INPUTS_VARIABLE: inputs.path})
@@ -38,7 +38,7 @@ class _VariablesWithInputs(dict[str, str]):
 
 
 class CallReader:
-    """The stream from the pool, after its Setup."""
+    """Reads calls from the pool's stream, after the Setup message."""
 
     def __init__(self, stream: socket.socket) -> None:
         self._stream = stream
@@ -47,7 +47,7 @@ class CallReader:
         self._open_inputs = weakref.WeakValueDictionary[str, _OpenInputs]()  # by the worker's path
 
     def read(self) -> list[Call] | None:
-        """Wait for data, and return the calls that are complete. None at the end of the stream. Raises OSError."""
+        """Block until data arrives and return the complete calls, or None at EOF. Raises OSError."""
         data, ancillary, flags, _ = self._stream.recvmsg(READ_BYTES, _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC)
         if flags & socket.MSG_CTRUNC:
             raise OSError(errno.EMFILE, "this process has too many open files to take the inputs of a call")
@@ -60,9 +60,9 @@ class CallReader:
         return [self._with_inputs(call) for call in calls] if self._descriptors else calls
 
     def _with_inputs(self, call: Call) -> Call:
-        """The call with TASKD_INPUTS changed from the worker's path to that of our open copy, if it has inputs.
+        """Rewrite a call's TASKD_INPUTS, if set, from the worker's path to that of our open descriptor.
 
-        Calls with the same path share one open file. Only the first of them in a frame brings a descriptor.
+        Calls with the same path share one open file. Only the first of them in a frame carries a descriptor.
         """
         path = call.env.get(INPUTS_VARIABLE, "")
         inputs = self._open_inputs.get(path)

@@ -1,7 +1,7 @@
-"""Makes the calls of a handler process, and records how each call ended.
+"""Executes calls in a handler process and records their outcomes.
 
-Whatever a handler raises or returns affects only its own attempt. A plain call takes a few microseconds. Modules that
-are seldom needed are imported lazily.
+Whatever a handler raises or returns affects only its own attempt. A simple call takes a few microseconds. Rarely needed
+modules are imported lazily.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _encode_calls = msgspec.json.Encoder().encode
 
 
 class CallRunner:
-    """The handlers of this process, and the one call that is being made."""
+    """Runs this process's handlers, one call at a time."""
 
     def __init__(
         self,
@@ -55,10 +55,9 @@ class CallRunner:
         log: TaskLog,
         fork_guard: ForkGuard,
     ) -> None:
-        self.running = 0  # The number of the current call while handler code runs, otherwise 0.
-        self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
-        # True: the process must exit, because a call was interrupted, raised SystemExit, left something running or
-        # closed a stream.
+        self.running = 0  # The call number while handler code is running, otherwise 0.
+        self.terminated_call = 0  # The number of the last call that was asked to stop while running.
+        # Set when a call was interrupted, raised SystemExit, left something running or closed a stream.
         self.must_leave = False
         self.processes = LeftoverProcesses()
         self._handlers = handlers
@@ -78,7 +77,7 @@ class CallRunner:
             self._ensure_loop()
 
     def make(self, call: Call) -> tuple[Outcome, bytes]:
-        """Make a call; returns how it ended, and the msgpack of a Report."""
+        """Run a call. Return its outcome and its msgpack-encoded Report."""
         handler = self._handlers.get(call.type)
         if handler is None:
             return self._fail_without_handler(call)
@@ -87,11 +86,11 @@ class CallRunner:
         return self._run_handler(handler, call)
 
     def _run_handler(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
-        """Run the handler, and clean up after it. Returns the outcome and the encoded report."""
+        """Run the handler and clean up after it. Return the outcome and the encoded report."""
         enter(call.current)
         self._began_at = time.monotonic()
         self.running = call.number
-        failed = None  # the first error in a task with many calls
+        failed = None  # only set for a task with many calls
         try:
             if call.many:
                 value, failed = self._call_each(handler, call.params)
@@ -102,7 +101,7 @@ class CallRunner:
             self.running = 0
             self.must_leave |= self.terminated_call == call.number or asks_to_exit(error)
             return self._fail_with_exception(error, handler)
-        if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
+        if self.terminated_call == call.number:  # The handler swallowed the exception, but its work is incomplete.
             return self._fail_with_exception(Terminated(), handler)
         try:
             result = within_limit(_encode_calls(value)) if call.many else result_json(value)
@@ -124,19 +123,19 @@ class CallRunner:
         arguments, keywords = handler.parameters.bind(params)
         with self._fork_guard:
             value = handler.function(*arguments, **keywords)
-            # A plain function that wraps an async function also returns a coroutine.
+            # A sync function that wraps an async function also returns a coroutine.
             return self._wait_for(value) if isinstance(value, Coroutine) else value
 
     def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
-        """Call the handler for each item of a list of params. Returns the task's result, and the first error.
+        """Call the handler once per item in a list of params. Return the task's result and the first error.
 
-        The result has a pair for each call: (True, its value) or (False, its error).
+        The result has one pair per call: (True, value) or (False, error).
         """
         began_at = time.perf_counter()
         ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
         failed = None
         for each in _decode_list(params):
-            if self.terminated_call == self.running:  # The last call has caught the exception.
+            if self.terminated_call == self.running:  # The previous call swallowed the exception.
                 raise Terminated
             if self.must_leave:
                 ended.append((False, _NOT_CALLED))
@@ -165,11 +164,11 @@ class CallRunner:
         return True
 
     def close(self) -> None:
-        """End the asyncio tasks that async handlers have left on their event loop."""
+        """Cancel any asyncio tasks that async handlers left behind, and close the event loop."""
         if self._asyncio_runner is not None:
             self._asyncio_runner.close()
 
-    # -- How it ended --------------------------------------------------------------------------------------------------
+    # -- Outcomes and cleanup ------------------------------------------------------------------------------------------
 
     def _finish_failure(self, failure: Report) -> bytes:
         """Clean up after a failed call, and return its encoded report with its output and warnings added."""
@@ -178,7 +177,7 @@ class CallRunner:
         )
 
     def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
-        """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
+        """Clean up whatever the call left running, and return warnings. Child processes are killed when we exit."""
         is_interrupted = self.must_leave
         warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
         warnings += self._streams.flush()
@@ -191,10 +190,10 @@ class CallRunner:
         return warnings
 
     def _end_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
-        """Deal with the asyncio tasks that the call left running, and return a warning if there are any.
+        """Handle the asyncio tasks that the call left running, and return a warning if there are any.
 
-        They may continue if the call succeeded and all belong to libraries, as those of a connection pool do. Otherwise
-        they are cancelled, and this process has to exit.
+        They may keep running if the call succeeded and they all belong to libraries, such as a connection pool.
+        Otherwise they are canceled, and this process must exit.
         """
         assert self._leftover_tasks is not None
         self._has_used_loop = False
@@ -214,7 +213,7 @@ class CallRunner:
         return outcome, self._finish_failure(Report(error=error_info(type, message)))
 
     def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
-        """Log the exception of a call, and clean up. Returns the outcome and the encoded report."""
+        """Log a call's exception and clean up. Return the outcome and the encoded report."""
         outcome, report = failure_of(error, handler)
         self._log.report_failure(report)
         if isinstance(error, Terminated):
@@ -227,10 +226,10 @@ class CallRunner:
         why = "".join(f"; {problem}" for problem in self._problems)
         return self._fail("NoHandler", f"this process has no handler for {call.type!r}{why}")
 
-    # -- Seldom needed -------------------------------------------------------------------------------------------------
+    # -- Slow paths ----------------------------------------------------------------------------------------------------
 
     def _run_in_environment(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
-        """Make a call that has its own variables, secrets or working directory."""
+        """Run a call that has its own environment variables, secrets or working directory."""
         environment = _CallEnvironment()
         try:
             environment.enter(call.env, call.cwd, call.secrets)
@@ -244,7 +243,7 @@ class CallRunner:
         return ending
 
     def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
-        """Run the coroutine that an async handler has returned, and return its result."""
+        """Run the coroutine returned by an async handler, and return its result."""
         loop = self._ensure_loop()
         self._has_used_loop = True
         self._task = loop.create_task(awaited(value))
@@ -255,7 +254,7 @@ class CallRunner:
             value.close()  # The coroutine may never have started.
 
     def _ensure_loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop that all async calls of this process share. It is created on first use."""
+        """Return the event loop shared by all async calls in this process, creating it on first use."""
         if self._asyncio_runner is None:
             self._asyncio_runner = new_runner()
             packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
@@ -263,20 +262,22 @@ class CallRunner:
         return self._asyncio_runner.get_loop()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
-        """Cancel the asyncio task of a call, unless that call has ended since `cancel` scheduled this."""
+        """Cancel a call's asyncio task, unless the call has finished since `cancel` scheduled this."""
         if self._task is task:
             task.cancel()
 
 
 class _CallEnvironment:
-    """The variables, secrets and the working directory of one call, while it runs."""
+    """Applies a call's environment variables, secrets and working directory for its duration."""
 
     def __init__(self) -> None:
         self._previous_cwd_fd = -1
         self._previous_variables: dict[str, str | None] = {}
 
     def enter(self, env: dict[str, str], cwd: str, secrets: dict[str, str]) -> None:
-        """Switch the process to these values. Raises OSError or ValueError. Call `leave` even then."""
+        """Apply these values to the process. Raises OSError or ValueError, in which case `restore` must still be
+        called.
+        """
         enter_secrets(secrets)
         self._previous_cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         for name, value in env.items():
@@ -305,7 +306,7 @@ def new_runner() -> asyncio.Runner:
     import asyncio  # noqa: PLC0415  # only for async handlers
 
     try:
-        import uvloop  # noqa: PLC0415  # not on every platform
+        import uvloop  # noqa: PLC0415 # not available on every platform
 
         return asyncio.Runner(loop_factory=uvloop.new_event_loop)
     except ImportError:
@@ -313,7 +314,7 @@ def new_runner() -> asyncio.Runner:
 
 
 def _release_locals(error: BaseException) -> None:
-    """Drop the variables of the frames in a traceback, so that async generators among them are closed now."""
+    """Clear the local variables in a traceback's frames, so that any async generators among them are closed now."""
     import traceback  # noqa: PLC0415
 
     traceback.clear_frames(error.__traceback__)

@@ -1,7 +1,7 @@
-"""One handler process as the pool sees it: its start, its calls, its messages and its exit.
+"""The pool's handle for one handler process: its startup, calls, messages and exit.
 
-The calls of a process are numbered from 1. A call is *outstanding* from when it is sent until it has ended or was given
-back. The *page* is memory shared with the process, and `page.last_started` is the number of the call that started last.
+A process's calls are numbered from 1. A call is outstanding from when it is sent until it finishes or is requeued. The
+page is memory shared with the process; `page.last_started` is the number of the most recently started call.
 """
 
 from __future__ import annotations
@@ -50,34 +50,34 @@ from taskd.worker.runner.task_process import TaskProcess
 from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
-# Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
+# Reads one call's output from an offset. Returns the actual offset and the data, or None once the call has finished.
 OutputReader = Callable[[int], tuple[int, bytes] | None]
 
 FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
-LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
+LEAVE_S_MAX = 5.0  # Time allowed for handlers' exit hooks when a process is retired.
 STDERR_TAIL_BYTES = 2000
-DESCRIPTORS = (3, 4, 5, 6, 7)  # of the two pipes, the two sockets and the shared page in the new process
-# Memory is checked again after this share of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
+DESCRIPTORS = (3, 4, 5, 6, 7)  # in the child: the two pipes, the two sockets and the shared page
+# Memory is rechecked after this fraction of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
 MEMORY_CHECK_SHARE = 0.1
 MEMORY_CHECK_S_MAX = 1.0
 
 
 def memory_limit(spec: TaskSpec) -> int:
-    """The bytes that a call may use. 0: no limit."""
+    """Return a call's memory limit in bytes, or 0 if it has none."""
     return spec.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
 
 
 class ChildOwner(Protocol):
-    """Receives the events of a handler process. The pool implements this."""
+    """Receives the events of a handler process. Implemented by the pool."""
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """The process has loaded its modules."""
 
     def on_done(self, child: Child, done: list[Done]) -> None:
-        """Calls have ended. Some of them may already have been reported."""
+        """Calls have finished. Some may already have been reported."""
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """The process has returned these calls, and will never start them."""
+        """The process returned these calls and will never start them."""
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         """The process asks to be replaced."""
@@ -86,11 +86,11 @@ class ChildOwner(Protocol):
         """A call reports progress."""
 
     def on_exit(self, child: Child) -> None:
-        """The process and its descendants have ended. `child.outstanding` has the unfinished calls."""
+        """The process and its descendants have exited. `child.outstanding` holds the unfinished calls."""
 
 
 class Child:
-    """A handler process that was started."""
+    """A started handler process."""
 
     def __init__(
         self,
@@ -102,18 +102,19 @@ class Child:
         *,
         log: HandlerLog,
     ) -> None:
-        """Ask the supervisor to start the process under the name `mark`, and send it its setup. Raises OSError."""
+        """Ask the supervisor to start the process under `name`, and send it its setup. Raises OSError."""
         self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
         self.pid = 0  # 0 until the process is ready
-        self.has_started_well = False  # True: its exit does not count as a failed start, as after a completed call.
+        self.has_started_well = False  # If set, e.g. after a completed call, an exit is not a start failure.
         self.wants_recycling = False
-        self.is_leaving = False  # True: the process gets no more calls.
+        self.is_leaving = False  # The process receives no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
         self.reported_as_started = 0  # the number of the last call that was reported as started
-        self.killed_for: int | None = None  # the call that it was killed for. 0: no particular call. None: not killed
-        self.has_hung = False  # True: the process was killed, because it did not start its next call.
-        # Set at exit: how the process ended, the loading step that it was in, and the end of its stderr.
+        # Number of the call it was killed for; 0 if no specific call, None if not killed.
+        self.killed_for: int | None = None
+        self.has_hung = False  # The process was killed because it did not start its next call.
+        # Set on exit: the outcome, the loading step that the process was in, and the tail of its stderr.
         self.outcome = Outcome.LOST
         self.report = Report()
         self.step = ""
@@ -123,8 +124,8 @@ class Child:
         self._owner = owner
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._last_sent_number = 0  # the number of the last call that was sent to the process
-        self._may_return_up_to = 0  # the last call that the process was asked to give back or to end
+        self._last_sent_number = 0
+        self._may_return_up_to = 0  # the last call that the process was asked to return or terminate
         self._end_requested_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
@@ -143,18 +144,17 @@ class Child:
 
     @property
     def status(self) -> int:
-        """The exit code, or the negative signal number."""
+        """The exit code, or the negated signal number."""
         code = self.report.exit_code
         return code if code is not None else -(self.report.signal or signal.SIGKILL)
 
     @property
     def next_number(self) -> int:
-        """The number that the next call gets."""
+        """The number that the next call will get."""
         return self._last_sent_number + 1
 
     @property
     def takes_calls(self) -> bool:
-        """Whether the process accepts new calls."""
         return self.is_ready and not self.is_leaving
 
     # -- Messages to the process ---------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class Child:
         if self._shared_output is not None:
             self._shared_output.expect_output()
         calls: list[Call] = []
-        inputs: dict[str, int] = {}  # the open files of this frame, by path
+        inputs: dict[str, int] = {}  # this frame's descriptors, by path
         size = 0
         for begin in begins:
             self._last_sent_number += 1
@@ -203,7 +203,7 @@ class Child:
         self._send_control(TakeBack(self._last_sent_number))
 
     def terminate(self, number: int) -> None:
-        """Ask the process to end a call, and note the time of the first such request for `has_ignored`."""
+        """Ask the process to stop a call, and record the time of the first request for `has_ignored_terminate`."""
         self._may_return_up_to = max(self._may_return_up_to, number)
         if number not in self._end_requested_at:
             self._end_requested_at = {
@@ -213,20 +213,20 @@ class Child:
         self._send_control(Terminate(number))
 
     def has_ignored(self, number: int, for_s: float) -> bool:
-        """Whether the process has ignored `terminate` for `for_s` seconds, although no running call keeps it busy."""
+        """Whether the process has ignored `terminate` for `for_s` seconds despite not being busy with a call."""
         waited_s = time.monotonic() - self._end_requested_at.get(number, math.inf)
         return waited_s >= for_s and self.page.last_started not in self.outstanding
 
     def kill(self, number: int | None = None) -> None:
-        """Kill the process and its group. `number` is the call that has to end, if there is one."""
+        """Kill the process and its group. `number` is the call being targeted, if any."""
         if self.killed_for is None:
             self.killed_for = number or 0
         self._process.kill()
 
     def check_memory(self, limit_bytes: int, age_s: float) -> None:
-        """Have the shim kill the process if it exceeds the limit of its call, unless the last check is recent.
+        """Have the shim kill the process if it exceeds its call's memory limit, unless it was checked recently.
 
-        `age_s` is how long the call has run. The older the call, the longer the interval between checks.
+        `age_s` is how long the call has been running. Older calls are checked less often.
         """
         now = time.monotonic()
         if now - self._memory_checked_at >= min(age_s * MEMORY_CHECK_SHARE, MEMORY_CHECK_S_MAX):
@@ -236,7 +236,7 @@ class Child:
     def leave(self) -> None:
         """Let the process finish its calls and then exit.
 
-        Call this again when its last call has ended: only then does the time limit for the exit start.
+        Call this again once its last call has finished: only then does the exit timeout start.
         """
         if not self.is_leaving:
             self.is_leaving = True
@@ -245,24 +245,24 @@ class Child:
             self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
 
     def written(self) -> WrittenOutput:
-        """The output of the call that started last."""
+        """Return the output of the most recently started call."""
         return read_written(self._process.stdout, self._process.stderr, *self.page.output_from)
 
     def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
-        """The next output of a call from `offset` on, and its offset. None unless this call is running."""
+        """Return the actual offset and the next output of a call from `offset`, or None unless the call is running."""
         if number not in self.outstanding or self.page.last_started != number:
             return None
         is_stdout = stream == "stdout"
         descriptor = self._process.stdout if is_stdout else self._process.stderr
         first = self.page.output_from[0 if is_stdout else 1]
         start, data = read_kept(descriptor, first + offset, CHUNK_BYTES)
-        # The data may belong to a later call if this one has just ended.
+        # If this call just finished, the data may belong to a later one.
         return (start - first, data) if self.page.last_started == number else None
 
     def _progress_if_start_is_due(self) -> int | None:
-        """For the HangDetector: the number of the last started call if the next one is due, otherwise None.
+        """Return the last started call's number if the next call is due to start, otherwise None. Feeds HangDetector.
 
-        A process is not watched while it is idle or runs a call, however long that call takes.
+        A process is not monitored while it is idle or running a call, however long that call takes.
         """
         begun = self.page.last_started
         first = next(iter(self.outstanding), 0)
@@ -275,13 +275,14 @@ class Child:
         self.kill()
 
     def _send_control(self, message: ToProcess) -> None:
-        with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
+        # The process is not reading, or it is dead and the supervisor will report that.
+        with contextlib.suppress(OSError):
             self._control.send(encode(message))
 
     # -- Messages from the process -------------------------------------------------------------------------------------
 
     def on_results(self, frame: bytes) -> None:
-        """Handle a frame from the pipe for results. The first is Ready, and all others list calls that have ended."""
+        """Handle a frame from the results pipe. The first is Ready, and all others list finished calls."""
         if self.is_ready:
             self._owner.on_done(self, decode_done(frame))
         else:
@@ -291,12 +292,12 @@ class Child:
             self._owner.on_ready(self, ready)
 
     def on_unreadable(self) -> None:
-        """Kill the process: a handler has written to one of our pipes, so no further message can be trusted."""
+        """Kill the process: a handler wrote to one of our pipes, so no further message can be trusted."""
         self.is_leaving = True
         self.kill(None if self.setup.is_concurrent else self.page.last_started)
 
     def on_notice(self, frame: bytes) -> None:
-        """Handle a frame from the pipe for notices: log a record, or pass the event to the pool."""
+        """Handle a frame from the notices pipe: log a record, or pass the event to the pool."""
         message = decode_to_pool.decode(frame)
         if isinstance(message, Taken):
             self._on_taken(message)
@@ -309,8 +310,8 @@ class Child:
             self._owner.on_progress_reported(self, message)
 
     def _on_taken(self, taken: Taken) -> None:
-        """Pass the calls that the process has given back to the pool. Kill a process that does so unasked."""
-        if taken.last > self._may_return_up_to:  # Otherwise one call could go from process to process for ever.
+        """Hand the calls that the process returned back to the pool. Kill the process if they were not requested."""
+        if taken.last > self._may_return_up_to:  # Otherwise a call could bounce between processes forever.
             self.on_unreadable()
             return
         numbers = [number for number in self.outstanding if taken.first <= number <= taken.last]
@@ -321,10 +322,10 @@ class Child:
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
-        """Ignore the start of the process, which is of no use until it sends Ready."""
+        """No-op: the process is unusable until it sends Ready."""
 
     def on_ended(self, ended: ProcessEnded) -> None:
-        """Handle the exit of the process, which the supervisor reports."""
+        """Handle the process's exit, as reported by the supervisor."""
         self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -332,7 +333,7 @@ class Child:
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
-        """The process is gone: read its remaining messages, results and output."""
+        """Collect the remaining messages, results and output of the exited process, and notify the owner."""
         self._hang_detector.close()
         self.outcome = outcome
         self.report = report
@@ -351,12 +352,12 @@ class Child:
 
 
 def _open_once(path: str, opened: dict[str, int]) -> bool:
-    """Open a file of inputs unless it is in `opened`. Returns whether it was added."""
+    """Open an inputs file unless it is already in `opened`. Return whether it was added."""
     if path in opened:
         return False
     try:
         opened[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:  # The handler gets an error too, if it reads its inputs.
+    except OSError as error:  # The handler also gets an error if it reads its inputs.
         say(logging.ERROR, "the inputs of a call cannot be opened", reason=error.strerror)
         return False
     return True

@@ -1,9 +1,9 @@
-"""The pool's side of concurrent calls: gives them to processes that each hold one slot (concurrent_process.py).
+"""The pool's side of concurrent calls: dispatches them to processes that each hold one slot (concurrent_process.py).
 
-A process starts a call as soon as it has it. If a process dies or has to be killed, nobody knows which of its calls was
-the cause. So all of them are lost, and the leader has each of them run alone from then on.
+A process starts a call as soon as it receives it. If a process dies or must be killed, the responsible call is unknown,
+so all of its calls are lost and the leader runs each of them in isolation from then on.
 
-The capacity of a process is SLOT_PARTS *parts*. A call of a handler with a concurrency of N takes 1/N of them.
+A process has a capacity of SLOT_PARTS parts. A call to a handler with concurrency N uses 1/N of them.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready,
 from taskd.worker.runner.handlers.process_manager import ProcessManager, status_words
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
-# A process is not killed sooner after the cancellation of a call, or `grace=0` would end the calls of other users.
+# Minimum delay between canceling a call and killing its process. Otherwise `grace=0` would kill other users' calls.
 GRACE_S_MIN = 2.0
-IDLE_S = 60.0  # The interval at which further processes end if they have no calls.
+IDLE_S = 60.0  # How often idle extra processes are retired.
 
 
 class SentCall:
-    """A call that a process has."""
+    """A call that was sent to a process."""
 
     def __init__(self, child: Child, number: int, parts: int) -> None:
         self.child = child
@@ -43,11 +43,11 @@ class SentCall:
 
 
 class ConcurrentCalls:
-    """The concurrent calls of one worker.
+    """Dispatches a worker's concurrent calls.
 
     Args:
         start_child: Starts a process that reports to the given owner.
-        check_processes: Called when the processes may have become unable to take calls, or able again.
+        check_processes: Called whenever the processes' ability to accept calls may have changed.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class ConcurrentCalls:
         self._on_progress = on_progress
         self._end_buffer = ends
         self._check_processes = check_processes
-        self._parts_by_type: dict[str, int] = {}  # by type: the parts of a process that one call takes
+        self._parts_by_type: dict[str, int] = {}  # handler type -> parts of a process that one call uses
         self._waiting_calls: deque[Begin] = deque()
         self._sent_calls: dict[AttemptKey, SentCall] = {}
         self._parts_taken: dict[Child, int] = {}
@@ -70,14 +70,14 @@ class ConcurrentCalls:
         self._idle_check: asyncio.TimerHandle | None = None
 
     async def reload(self, setup: Setup, step_s: float) -> bool:
-        """Replace the processes once a new one has loaded the modules. Returns whether that has happened."""
+        """Replace the processes once a new one has loaded the modules. Return whether they were replaced."""
         return bool(self._parts_by_type) and await self.processes.reload(replace(setup, is_concurrent=True), step_s)
 
     def use(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[Begin]:
-        """Adopt the concurrent handlers among those that the pool's main ProcessManager has loaded.
+        """Adopt the concurrent handlers from those that the pool's main ProcessManager has loaded.
 
-        All processes are replaced, unless `is_reloaded` says that `reload` has done so. Running calls finish in the old
-        ones. Returns the waiting calls for the pool to route again, because their handlers may have changed.
+        All processes are replaced, unless `is_reloaded` indicates that `reload` already did so. Running calls finish in
+        the old processes. Returns the waiting calls for the pool to reroute, because their handlers may have changed.
         """
         self._parts_by_type = {
             info.type: SLOT_PARTS // info.concurrency for info in loaded.handlers if info.concurrency > 1
@@ -90,7 +90,7 @@ class ConcurrentCalls:
 
     @property
     def types(self) -> Collection[str]:
-        """The handlers that have a concurrency."""
+        """The types of the handlers with a concurrency above 1."""
         return self._parts_by_type
 
     def takes(self, spec: TaskSpec) -> bool:
@@ -110,15 +110,15 @@ class ConcurrentCalls:
             self._check_processes()
 
     def take_waiting(self) -> list[Begin]:
-        """Remove the calls that no process has yet, and return them."""
+        """Remove and return the calls that have not been sent to a process."""
         waiting = list(self._waiting_calls)
         self._waiting_calls.clear()
         return waiting
 
     def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
-        """Cancel a call. With `by_force`, also kill its process if the call has not ended after GRACE_S_MIN.
+        """Cancel a call. With `force`, also kill its process if the call has not finished after GRACE_S_MIN.
 
-        A call that still waits for a process is dropped, and an unknown call is ignored.
+        A call that is still waiting for a process is dropped, and an unknown call is ignored.
         """
         if (sent := self._sent_calls.get(key)) is not None:
             if sent.cancelled_at is None:
@@ -136,20 +136,20 @@ class ConcurrentCalls:
             sent.child.kill(sent.number)
 
     def find_output(self, task_id: bytes, attempt: int) -> OutputReader | None:
-        """If this attempt is a running concurrent call, a reader that finds no output until the call has ended."""
+        """If this attempt is a running concurrent call, return a reader that yields no output until it finishes."""
         for key in self._sent_calls:
             if (key.task_id, key.number) == (task_id, attempt):
                 return partial(self._read_nothing, key)
         return None
 
     def _read_nothing(self, key: AttemptKey, offset: int) -> tuple[int, bytes] | None:
-        """The OutputReader of a concurrent call, which has no output of its own: empty while it runs, then None."""
+        """OutputReader for a concurrent call, which has no separate output: empty while it runs, then None."""
         return (offset, b"") if key in self._sent_calls else None
 
     def _send_waiting(self) -> None:
-        """Send waiting calls to processes with free capacity, and start more processes if calls are left.
+        """Send waiting calls to processes with free capacity, and start more processes if any calls remain.
 
-        The oldest process is filled first, so that few calls keep few processes busy.
+        The oldest process is filled first, so that a light load keeps few processes busy.
         """
         for child in self.processes.children:
             batch: list[Begin] = []
@@ -173,7 +173,7 @@ class ConcurrentCalls:
                 self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
 
     def _end_idle(self) -> None:
-        """End the idle processes that a burst of calls has left, except the oldest. Check busy ones again later."""
+        """Retire the idle processes left over from a burst, except the oldest. Recheck busy ones later."""
         self._idle_check = None
         extra = [child for child in self.processes.children if child.takes_calls][1:]
         for child in extra:
@@ -183,7 +183,7 @@ class ConcurrentCalls:
             self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
 
     def _send(self, child: Child, begins: list[Begin]) -> None:
-        """Send calls to a process. They are reported as started a moment later, unless they have ended by then."""
+        """Send calls to a process. They are reported as started after a short delay, unless they finish first."""
         first = child.next_number
         child.send(begins)
         if not self._unreported_starts:
@@ -202,7 +202,7 @@ class ConcurrentCalls:
         if started:
             self._on_progress(started, [])
 
-    # -- Events of processes: see ChildOwner ---------------------------------------------------------------------------
+    # -- Process events (see ChildOwner) -------------------------------------------------------------------------------
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         self.processes.on_ready(child, ready)
@@ -210,7 +210,7 @@ class ConcurrentCalls:
         self._check_processes()
 
     def on_done(self, child: Child, done: list[Done]) -> None:
-        """Report these calls as ended, and reuse their capacity. Replace the process if a call requires that."""
+        """Report these calls as finished and reuse their capacity. Replace the process if a call requires it."""
         child.has_started_well = True
         for call in done:
             if (begin := child.outstanding.pop(call.number, None)) is not None:
@@ -220,22 +220,22 @@ class ConcurrentCalls:
                 )
         if not child.is_leaving and any(call.must_leave for call in done):
             child.leave()
-            self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to take back.
+            self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to recall.
         if child.is_leaving and not child.outstanding:
-            child.leave()  # Start the time limit for its exit.
+            child.leave()  # Start the exit timeout.
         self._send_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """Kill a process that gives calls back, and count them as outstanding again so that they end with it.
+        """Kill a process that returns calls, and mark them as outstanding again so that they fail with it.
 
-        A concurrent process never sends Taken, so a handler must have written to our pipe.
+        A concurrent process never sends CallsReturned, so a handler must have written to our pipe.
         """
         for begin in begins:
             child.outstanding[self._sent_calls[begin.key].number] = begin
         child.kill()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
-        """Start a replacement for the process, which keeps taking calls until the new one is ready."""
+        """Start a replacement for the process, which keeps accepting calls until the new one is ready."""
         self.processes.on_recycle_requested(child, is_urgent=False)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
@@ -247,8 +247,8 @@ class ConcurrentCalls:
                 return
 
     def on_exit(self, child: Child) -> None:
-        """End the calls that died with the process, and have the process replaced."""
-        child.has_started_well |= bool(child.outstanding)  # It has received calls, so this is not a failed start.
+        """Report the calls that died with the process, and have the process replaced."""
+        child.has_started_well |= bool(child.outstanding)  # It received calls, so this is not a start failure.
         for begin in child.outstanding.values():
             self._end_buffer.add(_ended_with_process(begin.key, self._sent_calls.pop(begin.key)))
         child.outstanding.clear()
@@ -259,11 +259,11 @@ class ConcurrentCalls:
 
 
 def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
-    """The end of a call whose shared process has died: lost, unless the process hung before it started the call."""
+    """Build the outcome of a call whose shared process died: lost, unless the process hung before starting it."""
     child = sent.child
     if child.has_hung and sent.number > child.page.last_started:
-        return ended(key, Outcome.PREEMPTED, Report())  # The call has not started.
-    # The message leaves out the process's stderr, which may be the output of another user's call.
+        return ended(key, Outcome.PREEMPTED, Report())  # The call never started.
+    # The message omits the process's stderr, which may contain output from another user's call.
     why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"
     error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
     return ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

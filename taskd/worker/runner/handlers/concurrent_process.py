@@ -1,7 +1,7 @@
-"""A handler process for async handlers with a `concurrency`: each call is a task on one event loop.
+"""A handler process for async handlers with a `concurrency`. Each call is a task on one event loop.
 
-The pool sends only as many calls as may run at the same time, so each call starts at once. A process has only one
-stdout and stderr, so no call has output of its own: the pool passes all of it to the worker's log (worker_log.py).
+The pool sends only as many calls as may run concurrently, so each call starts immediately. A process has only one
+stdout and stderr, so calls have no separate output: the pool forwards all of it to the worker's log (worker_log.py).
 """
 
 from __future__ import annotations
@@ -45,23 +45,23 @@ from taskd.worker.runner.handlers.shared_memory import SharedPage
 from taskd.worker.runner.handlers.streams import StandardStreams
 from taskd.worker.runner.handlers.task_log import TaskLog
 
-REPORT_S = 0.25  # The interval at which running calls report their progress.
-BLOCKED_S = 1.0  # An event loop that has not turned for this long was blocked.
+REPORT_S = 0.25  # How often running calls report progress.
+BLOCKED_S = 1.0  # An event loop that has not run for this long counts as blocked.
 
 
 class RunningCall:
-    """One call, from its arrival to its end."""
+    """The state of one call, from arrival to completion."""
 
     def __init__(self, call: Call) -> None:
         self.call = call
         self.task: asyncio.Task[None] | None = None  # None until the call has started
         self.is_terminated = False
-        self.was_blocked = False  # The event loop was blocked while this call ran, by this call or by another one.
+        self.was_blocked = False  # The event loop was blocked, by any call, while this one was running.
 
 
 def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> None:
-    """Serve until the pool closes the stream and all calls have ended."""
-    # Each call may hold its inputs open. That must not take from the files that the application may open.
+    """Serve until the pool closes the stream and all calls have finished."""
+    # Each call may hold its inputs open, which must not count against the application's descriptor budget.
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft_limit + CONCURRENCY_MAX, hard_limit), hard_limit))
     fork_guard = ForkGuard(pool)
@@ -79,14 +79,14 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
                 with fork_guard:
                     loop.run_until_complete(serving)
             except (SystemExit, KeyboardInterrupt) as error:
-                # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
+                # If a call's asyncio task raises one of these, the loop stops. Only that call should fail.
                 process.is_exiting |= asks_to_exit(error)
-            except (RuntimeError, asyncio.CancelledError) as error:  # A call has stopped the loop, or cancelled us.
+            except (RuntimeError, asyncio.CancelledError) as error:  # A call stopped the loop or canceled us.
                 _crash(error)
 
 
 class ConcurrentProcess:
-    """The calls of one process."""
+    """Runs the concurrent calls of one handler process."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class ConcurrentProcess:
         fork_guard: ForkGuard,
         streams: StandardStreams,
     ) -> None:
-        self.is_exiting = False  # True after SystemExit: the running calls finish, and no other call starts.
+        self.is_exiting = False  # Set after SystemExit: running calls finish, but no new call starts.
         self._pool = pool
         self._fork_guard = fork_guard
         self._page = page
@@ -107,7 +107,7 @@ class ConcurrentProcess:
         self._serve_task: asyncio.Task[None] | None = None
         self._has_abandoned_work = False
         self._last_number = 0
-        self._terminated_early: set[int] = set()  # calls that have to end, but have not arrived yet
+        self._terminated_early: set[int] = set()  # calls that were terminated before they arrived
         self._log = TaskLog(self._send_notice, is_shared=True)
         self._is_closed = asyncio.Event()
         self._has_calls = asyncio.Event()
@@ -117,7 +117,7 @@ class ConcurrentProcess:
         self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
 
     async def serve(self) -> None:
-        """Make calls as they arrive, until the pool has closed the stream and all calls have ended."""
+        """Run calls as they arrive, until the pool closes the stream and all calls have finished."""
         loop = asyncio.get_running_loop()
         self._serve_task = asyncio.current_task()
         _watch_executors(loop, self._on_executor_done)
@@ -146,14 +146,14 @@ class ConcurrentProcess:
             self._has_calls.set()
 
     def _read_control(self) -> None:
-        """Read one control message, and cancel the call that it names. The message may arrive before that call."""
+        """Read one control message and cancel the call that it specifies. The message may arrive before the call."""
         packet = self._pool.control.recv(PACKET_BYTES_MAX)
         if not packet:
             os._exit(0)  # The pool is gone.
         self._detect_blocked_loop()
         message = decode_to_process.decode(packet)
         if not isinstance(message, Terminate):
-            return  # No call waits here, so there is none to take back.
+            return  # Calls are never queued here, so there is nothing to recall.
         if message.number > self._last_number:
             self._terminated_early.add(message.number)
         elif (running := self._running.get(message.number)) is not None and not running.is_terminated:
@@ -162,12 +162,12 @@ class ConcurrentProcess:
                 running.task.cancel()
 
     async def _run_call(self, running: RunningCall) -> None:
-        """Make one call, and send its outcome to the pool."""
+        """Run one call and send its outcome to the pool."""
         call = running.call
-        if self.is_exiting:  # The pool has sent this call before it learned of the exit. It runs again elsewhere.
+        if self.is_exiting:  # The pool sent this call before it learned of the exit. It will rerun elsewhere.
             self._report_end(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
             return
-        handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
+        handler = self._handlers.get(call.type)  # A reload may have just removed it.
         running.task = asyncio.current_task()
         enter(call.current)
         enter_secrets(call.secrets)
@@ -176,17 +176,15 @@ class ConcurrentProcess:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
             self.is_exiting |= asks_to_exit(error)
-            if (
-                self._serve_task is not None and self._serve_task.cancelling()
-            ):  # Some call has cancelled all asyncio tasks.
+            if self._serve_task is not None and self._serve_task.cancelling():  # A call canceled all asyncio tasks.
                 _crash(error)
-            # Only `error` is deleted after this block. Under another name, the exception would keep the call's frames.
+            # Reuse `error`, which is deleted after this block. Any other name would keep the call's frames alive.
             if running.is_terminated:
                 error = Terminated().with_traceback(error.__traceback__)
             outcome, report = failure_of(error, handler)
             self._detect_blocked_loop()
             if running.is_terminated and running.was_blocked:
-                # Another call may have used up this call's time. Only an attempt in a process of its own can tell.
+                # Another call may have used up this call's time. Only an attempt in a dedicated process can tell.
                 why = "the process that it shared with other calls was blocked"
                 outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, why))
             self._log.report_failure(report)
@@ -207,12 +205,12 @@ class ConcurrentProcess:
         with entered_hooks(), self._fork_guard:
             arguments, keywords = handler.parameters.bind(running.call.params)
             value = await awaited(handler.function(*arguments, **keywords))
-        if running.is_terminated:  # The handler has caught the cancellation, and its work is not complete.
+        if running.is_terminated:  # The handler swallowed the cancellation, but its work is incomplete.
             raise Terminated
         return value
 
     async def _report_periodically(self) -> None:
-        """While calls run, send their progress regularly, and ask to be replaced if the memory limit is exceeded."""
+        """While calls are running, report their progress, and request replacement if the memory limit is exceeded."""
         while await self._has_calls.wait():
             await asyncio.sleep(REPORT_S)
             self._detect_blocked_loop()
@@ -225,16 +223,16 @@ class ConcurrentProcess:
                 self._has_calls.clear()
 
     def _on_executor_done(self, waiting: asyncio.Future[Any]) -> None:
-        """Mark this process for replacement if a call was cancelled while it waited for `run_in_executor`.
+        """Mark this process for replacement if a call was canceled while waiting for `run_in_executor`.
 
-        The thread itself cannot be cancelled, and may occupy the executor for ever.
+        The thread itself cannot be canceled and may occupy the executor forever.
         """
         self._has_abandoned_work |= waiting.cancelled()
 
     def _detect_blocked_loop(self) -> None:
-        """Mark all running calls as `was_blocked` if the event loop has stalled.
+        """Mark all running calls as `was_blocked` if the event loop stalled.
 
-        While calls run, this method is called at least every REPORT_S. So a much longer gap means a stall.
+        While calls are running, this is called at least every REPORT_INTERVAL_S, so a much longer gap means a stall.
         """
         now = time.monotonic()
         if now - self._loop_ran_at > BLOCKED_S:
@@ -267,19 +265,19 @@ def _watch_executors(loop: asyncio.AbstractEventLoop, on_done: Callable[[asyncio
 
 
 def _exit_if_failed(making: asyncio.Task[None]) -> None:
-    """End the process if a call could not report its end."""
+    """Exit the process if a call failed to report its outcome."""
     if not making.cancelled() and (error := making.exception()) is not None:
         _crash(error)
 
 
 def _crash(error: BaseException) -> NoReturn:
-    """End the process at once. Its calls are then lost and run again, whereas a cancellation would fail them."""
+    """Exit immediately. The calls are then lost and rerun, whereas canceling them would make them fail."""
     with contextlib.suppress(OSError):
         os.write(2, f"{error!r}\n".encode(errors="backslashreplace"))
     os._exit(1)
 
 
 def _memory_bytes() -> int:
-    """The resident memory of this process."""
+    """Return this process's resident memory."""
     with open("/proc/self/statm", "rb") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,4 +1,4 @@
-"""Ends the children that a handler forks, so that none of them continues as a second handler process."""
+"""Exits the children that a handler forks, so that none continues as a second handler process."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from taskd.worker.runner.handlers.pool_connection import PoolConnection
 
 
 class ForkGuard:
-    """A forked child that leaves `with guard:` exits, as if the block were its whole program.
+    """Makes a forked child exit when it leaves `with guard:`, as if the block were its whole program.
 
-    A process needs only one guard. Blocks may be nested, and may overlap.
+    A process needs only one guard. Blocks may nest and overlap.
     """
 
     def __init__(self, pool: PoolConnection) -> None:
@@ -28,21 +28,21 @@ class ForkGuard:
         if not self._is_child:
             return
         code = 1
-        with contextlib.suppress(BaseException):  # The child may have closed its streams, and has to exit anyway.
+        with contextlib.suppress(BaseException):  # The child may have closed its streams, but must exit anyway.
             code = _report_end(error)
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
 
     def _on_fork(self) -> None:
-        """Runs in each forked child: disconnect it from the pool, and let TERM end it as it ends any program."""
+        """In each forked child, disconnect from the pool and restore the default SIGTERM handler."""
         self._is_child = True
         self._pool.close()
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _report_end(error: BaseException | None) -> int:
-    """Print what Python prints when a program ends with this exception, and return its exit code."""
+    """Print what Python prints when a program exits with this exception, and return its exit code."""
     if error is None:
         return 0
     if not isinstance(error, SystemExit):

@@ -1,4 +1,4 @@
-"""What surrounds each call of a handler: the hooks of `@around_calls`, and the care for Django's connections."""
+"""Wrappers around each handler call: `@around_calls` hooks and Django connection management."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from taskd.client.handler.declaration import current, hooks
 
 
 def has_hooks() -> bool:
-    """Whether anything must run around each call: a hook of the application, or the cleanup for Django."""
+    """Whether anything must run around each call: an application hook or Django cleanup."""
     return bool(hooks) or django_support.is_in_use()
 
 
 @contextmanager
 def entered_hooks() -> Iterator[None]:
-    """Run the block inside all hooks. An exception of the block is raised even if a hook catches it."""
+    """Run the block inside all hooks. An exception from the block propagates even if a hook suppresses it."""
     failure: BaseException | None = None
     with ExitStack() as stack:
         for hook in hooks.values():
@@ -33,7 +33,7 @@ def entered_hooks() -> Iterator[None]:
 
 @contextmanager
 def fresh_connections() -> Iterator[None]:
-    """Close Django's old connections before and after a call that runs in this thread."""
+    """Close Django's stale connections before and after a call that runs in this thread."""
     if not django_support.is_in_use():
         yield
         return
@@ -45,9 +45,9 @@ def fresh_connections() -> Iterator[None]:
 
 
 async def awaited(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Await an async handler, with database connections of its own if the application uses Django.
+    """Await an async handler, with dedicated database connections if the application uses Django.
 
-    The frame of this function also marks where the handler's traceback starts.
+    This function's frame also marks where the handler's traceback starts.
     """
     if not django_support.is_in_use():
         return await coroutine

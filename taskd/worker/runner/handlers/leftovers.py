@@ -1,6 +1,6 @@
-"""Finds what a call has left running: child processes and asyncio tasks.
+"""Detects child processes and asyncio tasks that a call left running.
 
-If any of them has to end, the handler process is replaced. Otherwise a module could go on using a helper that is dead.
+If any of them must be stopped, the handler process is replaced. Otherwise a module could keep using a dead helper.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from taskd.worker.supervisor import process_tree
 if TYPE_CHECKING:
     import asyncio
 
-SETTLE_S = 0.1  # Time for leftovers to end by themselves, such as an asyncio task that was cancelled but not awaited.
+SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was canceled but not awaited.
 SETTLE_POLL_S = 0.005
-CANCEL_S = 2.0  # Time for the `finally` blocks of cancelled asyncio tasks.
-NAMES_MAX = 5  # Names of leftovers that one warning lists.
+CANCEL_S = 2.0  # Time for the `finally` blocks of canceled asyncio tasks.
+NAMES_MAX = 5  # per warning
 _LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
-# These modules mark the helper processes that multiprocessing and joblib start once for each program.
+# These modules identify the helper processes that multiprocessing and joblib start once per program.
 _HELPER_MODULES = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver", b"loky.backend.resource_tracker")
 
 
 class LeftoverProcesses:
-    """The processes that calls have started. Processes that exist at construction belong to the modules."""
+    """Tracks processes started by calls. Those that already exist at construction belong to the modules."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
@@ -37,7 +37,7 @@ class LeftoverProcesses:
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
-        """The names of the leftover processes that still run after SETTLE_S."""
+        """Return the names of the leftover processes that are still running after SETTLE_S."""
         if not self._may_exist():
             return []
         give_up_at = time.monotonic() + SETTLE_S
@@ -46,15 +46,15 @@ class LeftoverProcesses:
         return [process_tree.name_of(pid) for pid in pids]
 
     def terminate(self) -> None:
-        """Send TERM to the leftover processes and their descendants."""
+        """Send SIGTERM to the leftover processes and their descendants."""
         pids = self._find()
         below = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
         process_tree.signal_groups(pids + below, signal.SIGTERM)
 
     def _may_exist(self) -> bool:
-        """Whether this process has a child, or has reaped one since the last check, which may have left an orphan.
+        """Whether this process has a child, or has reaped one (which may have left an orphan) since the last check.
 
-        If not, there are no leftovers. This test is twenty times quicker than reading /proc.
+        If not, there are no leftover processes. This test is twenty times faster than reading /proc.
         """
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -65,7 +65,7 @@ class LeftoverProcesses:
         return True
 
     def _find(self) -> list[int]:
-        """The pids of running leftovers. Workers and helpers of process pools are exempt, now and in later calls."""
+        """Return the PIDs of running leftover processes. Process pool workers and helpers are permanently exempt."""
         pids = self._children_and_orphans() - self._kept
         if not pids:
             return []
@@ -74,15 +74,15 @@ class LeftoverProcesses:
         return [pid for pid in pids - self._kept if process_tree.is_running(pid)]
 
     def _children_and_orphans(self) -> set[int]:
-        """The children of this process and those of its shim, which adopts orphaned descendants."""
+        """Return the children of this process and of its shim, which adopts orphaned descendants."""
         return {*process_tree.children(self._pid), *process_tree.children(self._shim_pid)}
 
 
 class LeftoverTasks:
-    """The tasks that async calls have started on this loop."""
+    """Tracks the asyncio tasks that async calls started on a loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, handler_packages: set[str]) -> None:
-        """Code in `handler_packages` counts as the user's own, even if it is installed like a library."""
+        """Code in `handler_packages` counts as user code, even if it is installed like a library."""
         import asyncio  # noqa: PLC0415  # only for async handlers
 
         self._asyncio = asyncio
@@ -91,7 +91,7 @@ class LeftoverTasks:
         self._kept: set[asyncio.Task[Any]] = set()
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
-        """The tasks that still run after SETTLE_S, except those passed to `keep`."""
+        """Return the tasks that are still running after SETTLE_S, except those passed to `keep`."""
         # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
         if has_failed:
             self._loop.run_until_complete(self._asyncio.sleep(0))
@@ -101,7 +101,7 @@ class LeftoverTasks:
         return tasks
 
     def is_of_library(self, task: asyncio.Task[Any]) -> bool:
-        """Whether the coroutine of this task is code of an installed library, such as a connection pool."""
+        """Whether the task's coroutine belongs to an installed library, such as a connection pool."""
         frame = getattr(task.get_coro(), "cr_frame", None)
         if frame is None:  # The coroutine is compiled, for example with Cython.
             return True
@@ -114,7 +114,7 @@ class LeftoverTasks:
         self._kept = {task for task in self._kept | tasks if not task.done()}
 
     def cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
-        """Cancel these tasks, and wait up to CANCEL_S for their end."""
+        """Cancel these tasks and wait up to CANCEL_TIMEOUT_S for them to finish."""
         for task in tasks:
             task.cancel()
         self._wait(tasks, CANCEL_S)
@@ -124,7 +124,7 @@ class LeftoverTasks:
 
 
 def processes_warning(names: list[str]) -> str:
-    """The warning for a call that left these processes running, which were then ended."""
+    """Return the warning for a call that left these processes running."""
     return (
         f"the handler left processes behind, which were ended together with its process: {_listed(names)}. "
         "Wait for them in the handler, or start them when the module is imported"
@@ -132,7 +132,7 @@ def processes_warning(names: list[str]) -> str:
 
 
 def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
-    """The warning for a call that left these asyncio tasks running."""
+    """Return the warning for a call that left these asyncio tasks running."""
     names = _listed([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
     if are_kept:
         return (
@@ -146,7 +146,7 @@ def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
 
 
 def terminate_descendants() -> None:
-    """Send TERM to all descendants of this process. The shim kills any that survive."""
+    """Send SIGTERM to all descendants of this process. The shim kills any that survive."""
     process_tree.signal_groups(process_tree.descendants(), signal.SIGTERM)
 
 
@@ -155,8 +155,10 @@ def _listed(names: list[str]) -> str:
 
 
 def _pool_workers() -> set[int]:
-    """The workers of multiprocessing.Pool, ProcessPoolExecutor and joblib. Pools use the process class of a context,
-    never `multiprocessing.Process` itself."""
+    """Return the PIDs of multiprocessing.Pool, ProcessPoolExecutor and joblib workers.
+
+    Pools use a context's process class, never `multiprocessing.Process` itself.
+    """
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None:
         return set()

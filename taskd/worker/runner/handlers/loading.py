@@ -1,4 +1,4 @@
-"""The start of a handler process: loads the application's modules, and describes their handlers."""
+"""Handler process startup: loads the application's modules and describes their handlers."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from taskd.worker.runner.handlers.task_log import lower_root_level
 
 
 def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
-    """Prepare this process for the application, and import its modules. Returns the handlers and the problems.
+    """Prepare this process for the application and import its modules. Return the handlers and load problems.
 
-    `entering` is called with the name of each loading step, so that the pool knows which one crashed or hung.
+    `on_step` is called with the name of each loading step, so that the pool knows which one crashed or hung.
     """
-    # A deploy may switch a link to the next release. Later imports of this process must stay in its own release.
+    # A deploy may repoint a symlink to the next release. This process must keep importing from its own release.
     path = [os.path.realpath(directory) for directory in setup.path]
     sys.path[:0] = path
     if path:  # Applications look for files such as .env in their working directory.
@@ -39,7 +39,7 @@ def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[d
 
 
 def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
-    """The descriptions of the handlers that the worker announces, sorted by type."""
+    """Return the handler descriptions that the worker advertises, sorted by type."""
     return tuple(_info(handler) for _, handler in sorted(handlers.items()))
 
 

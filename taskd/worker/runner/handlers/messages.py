@@ -1,13 +1,13 @@
-"""The messages between the pool and a handler process. Both run the same code, so there are no versions.
+"""Messages between the pool and a handler process. Both run the same code, so the protocol is unversioned.
 
-The pool sends over two sockets. The *stream* carries frames of a four-byte length and msgpack: Setup, then lists of
-Call. Its end means "finish your calls, then exit". On the *control* socket each packet is one message, which is
-answered even while a call runs.
+The pool sends over two sockets. The *stream* carries length-prefixed msgpack frames: Setup, then lists of Call. EOF
+means "finish your calls, then exit". On the *control* socket, each packet is one message, which is handled even while a
+call is running.
 
-The process sends frames through two pipes (worker/runner/channels.py). The *results* are Ready, then lists of Done. The
-*notices* are all other messages. Results that are not yet sent are in shared memory (shared_memory.py).
+The process sends frames through two pipes (worker/runner/channels.py). The *results* pipe carries Ready, then lists of
+Done. The *notices* pipe carries everything else. Unsent results are kept in shared memory (shared_memory.py).
 
-The calls of a process are numbered from 1, and start in that order.
+A process's calls are numbered from 1 and start in that order.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from taskd.core.tasks.spec import Entry
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
-FRAME_FILES_MAX = 32  # How many open files come with one list of calls.
+FRAME_FILES_MAX = 32  # Descriptors per list of calls.
 PACKET_BYTES_MAX = 4096  # Size limit of one message on the control socket.
-TEXT_CHARS_MAX = 2000  # of one record or line in the worker's log
+TEXT_CHARS_MAX = 2000  # per record or line in the worker's log
 
 
 class Setup(Struct, array_like=True, frozen=True):
-    """The first message to a process: what to load, from where, and when to ask for replacement."""
+    """The first message to a process: what to load, from where, and when to request replacement."""
 
     modules: tuple[str, ...]
     path: tuple[str, ...]
     skipped: tuple[str, ...]  # Loading steps that crashed earlier processes or took too long.
     calls_max: int
     memory_bytes_max: int  # 0: no limit
-    start_share_max: float  # `calls_max` applies only once the start-up took at most this share of the process's life.
-    is_concurrent: bool = False  # True: the process makes all its calls at the same time (concurrent_process.py).
+    start_share_max: float  # `calls_max` applies only once startup is at most this fraction of the process's lifetime.
+    is_concurrent: bool = False  # The process runs its calls concurrently (concurrent_process.py).
 
 
 class Ready(Struct, array_like=True, frozen=True):
-    """The first message from a process: its handlers, its loading errors and its process id."""
+    """The first message from a process: its handlers, load errors and PID."""
 
     handlers: tuple[HandlerInfo, ...]
     problems: tuple[LoadProblem, ...]
     pid: int
-    has_failed_steps: bool = False  # whether one of the problems is a step of loading that has failed
+    has_failed_steps: bool = False  # whether any of the problems is a failed loading step
 
 
 class Call(Struct, array_like=True, frozen=True, gc=False):
-    """One call to make."""
+    """A request to run a handler."""
 
     number: int
     type: str
@@ -57,13 +57,13 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     cwd: str
     secrets: dict[str, str]
     entry: Entry | None = None
-    many: bool = False  # True: `params` is a list with the params of several calls.
-    memory_bytes: int = 0  # The memory limit of the call. 0: no limit
+    many: bool = False  # `params` is a list with the params of several calls.
+    memory_bytes: int = 0  # memory limit; 0 for none
     labels: dict[str, str] = {}
-    brings_inputs: bool = False  # True: the next open file of this frame is the one that TASKD_INPUTS names in `env`.
+    brings_inputs: bool = False  # The frame's next descriptor is the file that TASKD_INPUTS refers to in `env`.
 
     def current(self) -> Current:
-        """The information about this call that the handler can read."""
+        """Return the information about this call that is exposed to the handler."""
         index, item = (self.entry.number, self.entry.item) if self.entry is not None else (None, "")
         inputs_file = self.env.get(INPUTS_VARIABLE, "")
         return Current(
@@ -72,14 +72,14 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):
-    """How a call ended. `outcome` is an Outcome, `report` the msgpack of a Report."""
+    """A finished call. `outcome` is an Outcome, and `report` is a msgpack-encoded Report."""
 
     number: int
     outcome: int
     started_utc: float
     ended_utc: float
     report: bytes
-    # A shared process wants no more calls. A notice could arrive after the next call has taken the place of this one.
+    # A shared process wants no more calls. A separate notice could arrive after the next call has been sent.
     must_leave: bool = False
 
 
@@ -88,15 +88,15 @@ class Control(Struct, array_like=True, frozen=True, tag=str.lower):
 
 
 class TakeBack(Control, frozen=True):
-    """Return all calls up to number `last` that have not started, including calls that are still in transit."""
+    """Asks the process to return all unstarted calls up to number `last`, including those still in transit."""
 
     last: int
 
 
 class Terminate(Control, frozen=True):
-    """End this call. If it has not started, drop it.
+    """Asks the process to stop a call, or to drop it if it has not started.
 
-    A running async call is cancelled, any other running call gets an exception. The process exits afterwards.
+    A running async call is canceled; any other running call gets an exception. The process then exits.
     """
 
     number: int
@@ -105,7 +105,7 @@ class Terminate(Control, frozen=True):
 class Taken(Control, frozen=True):
     """The process has not started the calls from `first` to `last`, and never will.
 
-    This answers TakeBack, and Terminate for a call that has not started.
+    Sent in response to RecallCalls, and to Terminate for an unstarted call.
     """
 
     first: int
@@ -126,7 +126,7 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
 
     @property
     def own_progress(self) -> AttemptProgress:
-        """Only the fraction and the text of the progress.
+        """Only the fraction and text of the progress.
 
         The process is not trusted with the other fields: by reporting a phase, it could suspend its time limit.
         """
@@ -134,8 +134,10 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
 
 
 class Logged(Control, frozen=True):
-    """A record for the worker's log. `task_id` and `handler` are empty outside of calls. Without a `logger`, the record
-    is the error of a call that has failed."""
+    """A record for the worker's log.
+
+    `task_id` and `handler` are empty outside of calls. If `logger` is empty, the record is a failed call's error.
+    """
 
     level: int
     logger: str

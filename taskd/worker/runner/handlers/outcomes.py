@@ -1,4 +1,4 @@
-"""Turns what a handler has returned or raised into the report of its attempt."""
+"""Converts a handler's return value or exception into its attempt's report."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from taskd.util.formats.json_form import class_name, to_json
 
 FRAMES_MAX = 100  # A traceback keeps only its last frames.
 _OWN_DIRECTORY = __file__.rpartition("/")[0]
-_OWN_FILES = (declaring.__file__, hints.__file__)  # With those in _OWN_DIRECTORY, these files call the handler's code.
+_OWN_FILES = (declaring.__file__, hints.__file__)  # These files and those in _RUNNER_DIRECTORY call the handler's code.
 
 
 class Terminated(BaseException):
-    """Raised inside a handler whose task was cancelled or has timed out."""
+    """Raised inside a handler whose task was canceled or timed out."""
 
     def __str__(self) -> str:
         return "the handler was interrupted at this point"
 
 
 class UnusableResult(Exception):
-    """The value that a handler has returned cannot be the result of its task."""
+    """A handler's return value cannot be used as its task's result."""
 
     def __init__(self, kind: str, problem: str) -> None:
         super().__init__(problem)
@@ -39,7 +39,7 @@ def result_json(value: Any) -> bytes:
     """Encode a handler's return value as JSON. Raises UnusableResult if that fails or the JSON is too large."""
     try:
         result = to_json(value, "result", is_result=True)
-    except Exception as error:  # Encoding can run code of the returned object.
+    except Exception as error:  # Encoding can run the returned object's code.
         problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
         raise UnusableResult(type(error).__name__, problem) from None
     return within_limit(result)
@@ -54,9 +54,9 @@ def within_limit(result: bytes) -> bytes:
 
 
 def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, Report]:
-    """The outcome and the report of a call that has raised this error. The caller adds the output.
+    """Return the outcome and report for a call that raised `error`. The caller adds the output.
 
-    `Retry` sets the delay of the next attempt. An error that the handler's `retry_on` does not cover is final.
+    `Retry` sets the delay before the next attempt. An error not covered by the handler's `retry_on` is final.
     """
     report = error.report if isinstance(error, UnusableResult) else Report(error=error_of(error))
     if isinstance(error, Terminated):
@@ -70,12 +70,12 @@ def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, 
 
 
 def asks_to_exit(error: BaseException) -> bool:
-    """Whether a handler has called `sys.exit`. It may have left its process in a state that no later call expects."""
+    """Whether a handler called `sys.exit`, which may have left the process in a state unfit for later calls."""
     return any(isinstance(cause, SystemExit) for cause in _ungrouped(error))
 
 
 def _ungrouped(error: BaseException) -> Iterator[BaseException]:
-    """An exception and all that it contains, such as the errors of an `asyncio.TaskGroup`."""
+    """Yield an exception and all those nested in it, such as the errors of an `asyncio.TaskGroup`."""
     pending = [error]  # No recursion, because groups can be nested to any depth.
     while pending:
         yield (found := pending.pop())
@@ -90,10 +90,7 @@ def error_of(error: BaseException) -> ErrorInfo:
 
 
 def _traceback_of(error: BaseException) -> str:
-    """The traceback from the handler's first frame on.
-
-    Frames up to our last frame, such as the event loop's, are cut.
-    """
+    """Format the traceback from the handler's first frame, dropping taskd's and the event loop's frames."""
     import traceback  # noqa: PLC0415  # Most processes never need it.
 
     frames = frame = error.__traceback__

@@ -1,24 +1,25 @@
 """Runs handlers (the user's Python functions) in a pool of persistent processes, never in the daemon.
 
-Each process makes one call at a time. Further calls are queued inside the processes, so that short calls follow each
-other without waking the daemon. If a call turns out to be long while another process is idle, the pool takes the queued
-calls back. When a process dies, only its current call loses an attempt: finished results are in shared memory
-(shared_memory.py), queued calls go to other processes, and a new process is started.
+Each process runs one call at a time. Further calls are queued inside the processes, so that short calls run back to
+back without waking the daemon. If a call turns out to be long while another process is idle, the pool recalls the
+queued calls. When a process dies, only its current call loses an attempt: finished results are in shared memory
+(shared_memory.py), queued calls move to other processes, and a new process is started.
 
-The outcome of a call whose handler misbehaves:
+Outcomes when a handler misbehaves:
+
 - It raises, or returns a value that is not JSON: `exception`.
-- It raises SystemExit: `exception`. The process exits, and its queued calls go to other processes.
+- It raises SystemExit: `exception`. The process exits, and its queued calls move to other processes.
 - It calls `os._exit`: `exit_nonzero`.
 - It crashes the process: `signal`, with the traceback in stderr.
 - It exceeds its `--memory`: `oom`.
-- It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
-- It blocks the process between two calls: the process is replaced, and its queued calls go to other processes.
+- It never returns: SIGTERM interrupts or cancels the call, then the process exits. SIGKILL kills it immediately.
+- It blocks the process between two calls: the process is replaced, and its queued calls move to other processes.
 - It leaves something running: see leftovers.py.
 
-Calls of handlers with a `concurrency` have processes of their own: see concurrent_calls.py.
+Handlers with a `concurrency` run in separate processes: see concurrent_calls.py.
 
-To *give back* a call is to end its attempt as PREEMPTED before it has started, which uses no retry. The *offered*
-handlers are those that the worker announces to the leader. child.py explains `outstanding` and `page`.
+Requeuing a call finishes its attempt as PREEMPTED before it starts, which uses no retry. The offered handlers are those
+that the worker advertises to the leader. child.py explains `outstanding` and `page`.
 """
 
 from __future__ import annotations
@@ -60,21 +61,21 @@ from taskd.worker.supervisor.shim_messages import out_of_memory
 
 CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
 STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
-STUCK_LOAD = 1000  # When a process is chosen, a stuck call counts as this many calls.
-UNANSWERED_S = 5.0  # A process is killed if it neither starts nor gives back a call that has to end at once.
+STUCK_LOAD = 1000  # When choosing a process, a stuck call counts as this many calls.
+UNANSWERED_S = 5.0  # A process is killed if it neither starts nor returns a call that is being killed.
 START_SHARE_MAX = 0.01
-# Time limits for one loading step, such as the import of a module. A step that exceeds the first limit is skipped until
-# the other handlers are available. Then it is tried again with the second limit.
+# Timeouts for one loading step, such as importing a module. A step that exceeds the first is skipped until the other
+# handlers are available, and then retried with the second.
 LOAD_S_FIRST = 10.0
 LOAD_S_MAX = 60.0
 
 
 class HandlerPool:
-    """The handlers of one worker; see `TaskRunner`. No handlers are available before `load`.
+    """Runs a worker's handlers; see `TaskRunner`. No handlers are available before `load`.
 
-    Each process puts the directories of `path` at the front of `sys.path`, and imports `modules`. A process is replaced
-    when it uses more than `memory_max` bytes (0: no limit). It is also replaced after `calls_max` calls, but only once
-    its start-up took at most `start_share_max` of its life. So replacement stays cheap for short calls.
+    Each process prepends `path` to `sys.path` and imports `modules`. A process is replaced when it uses more than
+    `memory_max` bytes (0 means no limit). It is also replaced after `calls_max` calls, but only once its startup time
+    is at most `start_share_max` of its lifetime, which keeps replacement cheap for short calls.
     """
 
     def __init__(
@@ -105,12 +106,12 @@ class HandlerPool:
         self._on_handlers_changed: Callable[[], object] = lambda: None
         self._offered_handlers: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
-        self._waiting_calls: list[Begin] = []  # calls that wait until a process is ready
-        # Calls that were sent to a process and must not start in another. True: the call is to be killed.
+        self._waiting_calls: list[Begin] = []  # calls waiting for a process to become ready
+        # Calls that were sent to a process and must not start in another. The value is whether to kill the call.
         self._interrupted_calls: dict[AttemptKey, bool] = {}
         self._monitor_timer: asyncio.TimerHandle | None = None
         self._is_loading = True
-        self._is_stopping = False  # True: no more calls start.
+        self._is_stopping = False  # No more calls are started.
         self._is_closing = False
 
     @property
@@ -120,23 +121,23 @@ class HandlerPool:
 
     @property
     def problems(self) -> tuple[LoadProblem, ...]:
-        """What could not be loaded, and why. These problems are also logged."""
+        """Load errors, which are also logged."""
         return tuple(self._process_manager.problems)
 
     @property
     def broken_code(self) -> tuple[LoadProblem, ...]:
-        """Why the modules on disk cannot be used, although earlier ones were loaded."""
+        """Load errors for the modules now on disk, when an earlier version loaded successfully."""
         return tuple(self._process_manager.broken_code or self._concurrent.processes.broken_code)
 
     async def open(self) -> None:
-        """Get ready to load. Raises OSError."""
+        """Prepare for `load`. Raises OSError."""
         self._loop = asyncio.get_running_loop()
         self._environment = handler_environment() | {"TASKD_SOCKET": self._context.socket}
 
     async def load(self, on_loaded: Callable[[], object]) -> None:
         """Load the modules in handler processes. Modules that cannot be loaded are skipped and logged.
 
-        From now on, `on_loaded` is called whenever `handlers` has changed.
+        From now on, `on_loaded` is called whenever `handlers` changes.
         """
         self._on_handlers_changed = on_loaded
         async with self._load_lock:
@@ -145,9 +146,9 @@ class HandlerPool:
         self._handle_unusable_processes()
 
     async def _load(self) -> None:
-        """Load the modules with a short time limit per step, and again with a long one if a step was too slow.
+        """Load the modules with a short timeout per step, then again with a long one if a step timed out.
 
-        So one slow import does not keep the other handlers from being offered.
+        This way, one slow import does not delay offering the other handlers.
         """
         is_complete = False
         logged = self.problems
@@ -156,8 +157,8 @@ class HandlerPool:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
                 self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
-            # Log new problems, except after a slow first try without modules in the settings. The usual cause of
-            # that is a slow machine.
+            # Log new problems, except after a slow first try with no configured modules, which usually just means a
+            # slow machine.
             if is_complete or step_s == LOAD_S_MAX or self._process_manager.setup.modules:
                 for problem in self.problems:
                     if problem not in logged:
@@ -169,16 +170,16 @@ class HandlerPool:
                 return
 
     async def reload(self, modules: Sequence[str], path: Sequence[str]) -> None:
-        """Load the modules again, in new processes. Calls that have started finish in the old processes.
+        """Reload the modules in new processes. Running calls finish in the old processes.
 
-        If the new code cannot be loaded, the old processes stay, and `broken_code` says why.
+        If the new code cannot be loaded, the old processes are kept and `broken_code` gives the reason.
         """
         self._wanted_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
         async with self._load_lock:
             setup = self._wanted_setup
             self._wanted_setup = None
             if setup is None:
-                return  # Another reload has loaded the newest setup while this one waited for the lock.
+                return  # Another reload applied the latest setup while this one waited for the lock.
             is_loaded, is_concurrent_loaded = await asyncio.gather(
                 self._process_manager.reload(setup, LOAD_S_MAX), self._concurrent.reload(setup, LOAD_S_MAX)
             )
@@ -192,16 +193,16 @@ class HandlerPool:
                 say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
 
     def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
-        """Offer the newly loaded handlers, and route waiting concurrent calls again according to them."""
+        """Offer the newly loaded handlers, and reroute the waiting concurrent calls accordingly."""
         waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
         if waiting:
             self.start(waiting)
 
     def _update_offer(self) -> None:
-        """Update `handlers` to those that a process can run now, and announce any change.
+        """Set `handlers` to those that a process can currently run, and announce any change.
 
-        Tasks of the other handlers then wait for the code to be fixed, instead of failing here.
+        Tasks for the other handlers then wait for the code to be fixed instead of failing here.
         """
         handlers = self._process_manager.handlers
         if self._process_manager.lacks_code:
@@ -213,7 +214,7 @@ class HandlerPool:
             self._on_handlers_changed()
 
     def stop_starting(self) -> None:
-        """Give back all calls that have not started, now and later. Running calls continue."""
+        """Requeue all unstarted calls, including future ones. Running calls continue."""
         self._is_stopping = True
         self.give_back()
         for child in self._process_manager.children:
@@ -221,23 +222,23 @@ class HandlerPool:
                 child.take_back()
 
     def give_back(self) -> None:
-        """Give back the calls that wait for a process to start."""
+        """Requeue the calls that are waiting for a process."""
         waiting = self._waiting_calls + self._concurrent.take_waiting()
         self._waiting_calls = []
         for begin in waiting:
             self._end_unstarted(begin)
 
     def try_again(self) -> None:
-        """Start the missing processes now, because the machine works again."""
+        """Start the missing processes now, because the machine has recovered."""
         self._process_manager.try_again()
         self._concurrent.processes.try_again()
 
     async def close(self) -> None:
-        """Kill the calls that still run, report their ends, and release all resources."""
+        """Kill any running calls, report their outcomes, and release all resources."""
         self._is_closing = True
         self.stop_starting()
         await asyncio.gather(self._process_manager.close(), self._concurrent.processes.close())
-        # These processes were killed, but the kernel has not ended them.
+        # These processes were killed but have not exited.
         for child in (*self._process_manager.children, *self._concurrent.processes.children):
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
@@ -287,7 +288,7 @@ class HandlerPool:
     async def stream_output(
         self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
     ) -> AsyncGenerator[tuple[int, bytes], None]:
-        """The output of a running call, in the form of `Output.stream`. There are no pairs for any other attempt."""
+        """Stream a running call's output in the same form as `Output.stream`. Yields nothing for other attempts."""
         read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt)
         if read is None:
             return
@@ -305,7 +306,7 @@ class HandlerPool:
                 return
 
     def _find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
-        """A reader for the output of this attempt, or None if no process is running it."""
+        """Return a reader for this attempt's output, or None if no process is running it."""
         for child in self._process_manager.children:
             number = child.page.last_started
             begin = child.outstanding.get(number)
@@ -314,7 +315,7 @@ class HandlerPool:
         return None
 
     def take_back(self, keys: Collection[AttemptKey]) -> None:
-        """Give back those of these calls that are still queued. A call that has started continues."""
+        """Requeue those of these calls that are still queued. Running calls continue."""
         for child in self._process_manager.children:
             found = [begin.key for begin in child.outstanding.values() if begin.key in keys]
             for key in found:
@@ -335,9 +336,9 @@ class HandlerPool:
         self._interrupt(key, by_force=True)
 
     def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
-        """Stop a call wherever it is: in a shared process, in an ordinary one, or still waiting for a process.
+        """Stop a call wherever it is: in a shared process, in a regular one, or still waiting for a process.
 
-        `by_force` kills an ordinary process only if it is running this call, or ignores the request to drop it.
+        `force` kills a regular process only if it is running this call or ignores the request to drop it.
         """
         self._concurrent.interrupt(key, by_force=by_force)
         for child in self._process_manager.children:
@@ -346,7 +347,7 @@ class HandlerPool:
                     self._interrupted_calls[key] = by_force or self._interrupted_calls.get(key, False)
                     if by_force and (child.page.last_started == number or child.has_ignored(number, UNANSWERED_S)):
                         child.kill(number)
-                    else:  # The call may start before this message arrives, so `_monitor_calls` tries again.
+                    else:  # The call may start before this message arrives, so `_monitor_calls` retries.
                         child.terminate(number)
                     return
         for begin in self._waiting_calls:
@@ -356,7 +357,7 @@ class HandlerPool:
                 return
 
     def _start_again(self, begins: list[Begin]) -> None:
-        """Queue calls again that a process has returned, or had not started when it died."""
+        """Redispatch calls that a process returned, or had not started when it died."""
         wanted: list[Begin] = []
         for begin in begins:
             if begin.key in self._interrupted_calls:
@@ -372,10 +373,10 @@ class HandlerPool:
             self._waiting_calls = []
             self.start(begins)
 
-    # -- Events of processes -------------------------------------------------------------------------------------------
+    # -- Process events ------------------------------------------------------------------------------------------------
 
     def on_done(self, child: Child, done: list[Done]) -> None:
-        """Report the ends of these calls, except those that were already reported."""
+        """Report these calls as finished, skipping any that were already reported."""
         child.has_started_well = True
         outstanding = child.outstanding
         add_end = self._end_buffer.add
@@ -387,7 +388,7 @@ class HandlerPool:
                     unwanted.pop(begin.key, None)
                 add_end(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
         if child.is_leaving and not outstanding:
-            child.leave()  # Start the time limit for its exit.
+            child.leave()  # Start the exit timeout.
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """Start the waiting calls, now that a process has loaded its modules."""
@@ -397,30 +398,29 @@ class HandlerPool:
         self._start_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """Distribute the calls again that a process has returned unstarted."""
+        """Redistribute the calls that a process returned unstarted."""
         self._start_again(begins)
         if child.is_leaving and not child.outstanding:
-            child.leave()  # Start the time limit for its exit.
+            child.leave()  # Start the exit timeout.
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
-        """A process wants to be replaced."""
         self._process_manager.on_recycle_requested(child, is_urgent)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
-        """Pass on the progress of a call, unless that call has ended meanwhile."""
+        """Forward a call's progress, unless the call has since finished."""
         begin = child.outstanding.get(child.page.last_started)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
 
     def on_exit(self, child: Child) -> None:
-        """A process is gone. Its current call ends, and its queued calls go to other processes."""
+        """Handle a process exit: fail its current call, and move its queued calls to other processes."""
         begun = child.page.last_started
         culprit = child.outstanding.pop(begun, None)
         if culprit is not None:
             self._interrupted_calls.pop(culprit.key, None)
             self._end_buffer.add(self._ended_with_process(child, begun, culprit))
         elif child.has_hung:
-            pass  # This is already logged.
+            pass  # Already logged.
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
             reason = "a thread that is not a daemon, an atexit hook or a call did not end"
             say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
@@ -428,10 +428,10 @@ class HandlerPool:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
         lost_calls = [number for number in child.outstanding if number < begun]
         if culprit is not None or lost_calls:
-            child.has_started_well = True  # It ran calls, so this is not a failed start.
+            child.has_started_well = True  # It ran calls, so this is not a start failure.
         self._process_manager.on_exit(child)
         for number in lost_calls:
-            # This call may have run, and its result was lost on the way. So the attempt must not start again.
+            # This call may have run and had its result lost in transit, so the attempt must not start again.
             begin = child.outstanding.pop(number)
             self._interrupted_calls.pop(begin.key, None)
             lost = error_info("ProcessEnded", "the process that ran the handler died before its result had arrived")
@@ -442,13 +442,13 @@ class HandlerPool:
             self._start_again(begins)
         self._handle_unusable_processes()
 
-    # -- Ends ----------------------------------------------------------------------------------------------------------
+    # -- Outcomes ------------------------------------------------------------------------------------------------------
 
     def _ended_with_process(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
-        """The end of the call that a process was making when it died.
+        """Build the outcome of the call that a process was running when it died.
 
-        A kill that was meant for the previous call, or for that call's memory limit, can arrive late. This call is not
-        at fault then, and counts as lost.
+        A kill meant for the previous call, or for that call's memory limit, can arrive late. This call is then not at
+        fault and counts as lost.
         """
         written = child.written()._asdict()
         started_utc = child.page.started_utc
@@ -468,15 +468,15 @@ class HandlerPool:
         return ended(begin.key, outcome, report, started_utc)
 
     def _end_unstarted(self, begin: Begin) -> None:
-        """Give back a call that has not started."""
+        """Report an unstarted call as PREEMPTED, so that the leader requeues it."""
         self._interrupted_calls.pop(begin.key, None)
         self._end_buffer.add(ended(begin.key, Outcome.PREEMPTED, Report()))
 
     def _handle_unusable_processes(self) -> None:
-        """Update the offered handlers, and end the waiting calls for which no process will become ready.
+        """Update the offered handlers, and resolve the waiting calls for which no process will become ready.
 
-        They are given back if the code on disk is broken. They fail if there are no handlers, or if processes keep
-        failing to start. While the processes work, nothing happens.
+        They are requeued if the code on disk is broken. They fail if there are no handlers or if processes keep failing
+        to start. This is a no-op while the processes are healthy.
         """
         if not self._is_loading:
             self._update_offer()
@@ -505,9 +505,9 @@ class HandlerPool:
     # -- Monitoring ----------------------------------------------------------------------------------------------------
 
     def _monitor_calls(self) -> None:
-        """Runs periodically while processes have calls.
+        """Report started calls, check memory limits, recall calls queued behind a long call, and retry kills.
 
-        Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
+        Runs periodically while any process has calls.
         """
         has_idle_process = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
         started: list[AttemptStarted] = []
@@ -521,7 +521,7 @@ class HandlerPool:
                 continue  # No call is running in this process.
             began_utc = child.page.started_utc
             running_s = time.time() - began_utc
-            # The start may lie in the future, after a step of the clock. The time limit must apply all the same.
+            # After a clock step the start may be in the future, but the time limit must still apply.
             has_just_started = 0 <= running_s < STARTED_AFTER_S
             if number != child.reported_as_started and not has_just_started:
                 child.reported_as_started = number
@@ -547,7 +547,7 @@ class HandlerPool:
 
 
 def _size_of(read: OutputReader) -> int:
-    """The size of a call's output so far, found by reading it to its end."""
+    """Return the current size of a call's output by reading to its end."""
     size = 0
     while (found := read(size)) is not None and found[1]:
         size = found[0] + len(found[1])

@@ -1,4 +1,4 @@
-"""A handler process's ends of its connections to the pool: see messages.py."""
+"""The handler process's side of its connections to the pool: see messages.py."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class PoolConnection:
         write_all(self._results_fd, frame)
 
     def send_notice(self, message: Control) -> None:
-        """Send a message from any thread, also during a call. Raises OSError."""
+        """Send a message from any thread, even during a call. Raises OSError."""
         if self._notices_fd < 0:  # Another thread may have held the lock at the fork.
             raise OSError(errno.EBADF, "a forked child is not connected to the pool")
         frame = framed(encode(message))
         with self._send_lock:
-            if len(frame) <= select.PIPE_BUF:  # Such a write is atomic.
+            if len(frame) <= select.PIPE_BUF:  # Writes of this size are atomic.
                 os.write(self._notices_fd, frame)
                 return
             # An exception from a signal handler must not leave half a frame in the pipe.
@@ -47,7 +47,7 @@ class PoolConnection:
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
     def close(self) -> None:
-        """Disconnect. Further calls do nothing."""
+        """Disconnect. Idempotent."""
         self.stream.close()
         self.control.close()
         if self._notices_fd >= 0:

@@ -1,11 +1,11 @@
-"""A handler process: reads calls, makes them one after the other, and sends the results in batches.
+"""A handler process: reads calls, runs them sequentially, and sends the results in batches.
 
-The main thread reads the stream and makes the calls, because signals and many libraries need the main thread. A second
-thread, the watcher, answers the control socket while a call runs, sends results that a slow call would delay, and
-limits the size of the output. The watcher sleeps while the process is idle.
+The main thread reads the stream and runs the calls, because signals and many libraries require the main thread. A
+second thread, the watcher, serves the control socket while a call is running, sends results that a slow call would
+delay, and limits the output size. The watcher sleeps while the process is idle.
 
-Results are sent when no call is left, FLUSH_S after the previous batch, before a call whose type is not known to be
-short, and otherwise by the watcher. Until then they are safe in the shared page (shared_memory.py).
+Results are sent when no calls remain, FLUSH_INTERVAL_S after the previous batch, before any call whose type is not
+known to be short, and otherwise by the watcher. Until then they are safe in the shared page (shared_memory.py).
 """
 
 from __future__ import annotations
@@ -52,21 +52,21 @@ from taskd.worker.runner.handlers.shared_memory import SharedPage
 from taskd.worker.runner.handlers.task_log import TaskLog
 from taskd.worker.runner.output.memory_capture import MemoryCapture
 
-FLUSH_S = 0.002  # Interval between batches of results. Waking the daemon costs as much as ten short calls.
+FLUSH_S = 0.002  # Waking the daemon costs as much as ten short calls, so results are batched.
 SHORT_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.
 UNKNOWN_S = 0.01  # The assumed duration of a call whose type has not run yet.
 TICK_S = 0.003  # The watcher's interval. A call that runs for a whole tick counts as slow.
-TICKS_AWAKE = 30  # The watcher goes to sleep when nothing has happened for so many ticks.
-TICKS_PRINTED = 30  # Ticks between checks of the size of a call's output.
+TICKS_AWAKE = 30  # The watcher sleeps after this many idle ticks.
+TICKS_PRINTED = 30  # Ticks between checks of a call's output size.
 TICKS_PROGRESS = 330  # Ticks between progress reports: about one second.
 TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
-MEMORY_CHECK_S = 0.1  # Interval between checks of the memory that the process uses.
-EXIT_S = 2  # Time for atexit hooks and non-daemon threads, when the process exits without a request from the pool.
+MEMORY_CHECK_S = 0.1  # Interval between memory checks.
+EXIT_S = 2  # Time for atexit hooks and non-daemon threads when the process exits on its own.
 _STATM = "/proc/self/statm"
 
 
 class HandlerProcess:
-    """One process, from its setup to its end."""
+    """The main loop and watcher thread of a sequential handler process."""
 
     def __init__(self, pool: PoolConnection, page: SharedPage) -> None:
         self._began_at = time.monotonic()
@@ -75,8 +75,8 @@ class HandlerProcess:
         self._calls: deque[Call] = deque()  # not yet started
         # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
         self._calls_lock = threading.Lock()
-        self._last_read_number = 0  # The number of the last call that was read.
-        self._given_back_up_to = 0  # Calls up to this number were given back, including unread calls.
+        self._last_read_number = 0
+        self._given_back_up_to = 0  # Calls up to this number, including unread ones, were returned to the pool.
         self._dropped_numbers: set[int] = set()  # Calls that were terminated before they were read.
         self._results_lock = threading.Lock()
         self._flushed_utc = 0.0
@@ -85,8 +85,8 @@ class HandlerProcess:
         self._watcher_sleeps = False
         self._wake_watcher_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._fork_guard = ForkGuard(pool)
-        self._is_leaving = False  # True: the last result is not sent, and the pool reads it from the shared page.
-        self._term_target = 0  # The number of the call that TERM is meant for.
+        self._is_leaving = False  # If set, the last result is not sent; the pool reads it from the shared page.
+        self._term_target = 0  # The number of the call that SIGTERM is meant for.
 
     def run(self, setup: Setup) -> None:
         """Serve until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
@@ -106,14 +106,14 @@ class HandlerProcess:
         self._call_runner.close()
 
     def _prepare(self, setup: Setup) -> None:
-        """Load the application, work out when this process should be replaced, and send Ready to the pool."""
+        """Load the application, compute when this process should be replaced, and send Ready to the pool."""
         loaded, problems = load_application(setup, self._page.enter)
         has_failed_steps = bool(problems)
         self._output_capture = MemoryCapture()
         log = TaskLog(self._send_record)
         logging.getLogger().addHandler(log)
         self._call_runner = CallRunner(loaded, problems, self._output_capture, log, self._fork_guard)
-        self._output_capture.take()  # What modules printed while they were loaded belongs to no call.
+        self._output_capture.take()  # Discard output printed during import, which belongs to no call.
         start_took_s = time.monotonic() - self._began_at
         self._calls_made = 0
         self._calls_max = setup.calls_max
@@ -139,7 +139,7 @@ class HandlerProcess:
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     def _enqueue(self, calls: list[Call]) -> None:
-        """Queue newly read calls, except those that the pool took back or terminated while they were in transit."""
+        """Queue newly read calls, except those that the pool recalled or terminated while they were in transit."""
         with self._calls_lock:
             self._last_read_number = calls[-1].number
             if self._dropped_numbers or calls[0].number <= self._given_back_up_to:
@@ -152,7 +152,7 @@ class HandlerProcess:
             self._calls.extend(calls)
 
     def _run_calls(self) -> None:
-        """Run all calls that were read. Results are sent in batches: before a slow call, and every FLUSH_S."""
+        """Run all queued calls. Results are sent in batches: before a slow call, and every FLUSH_INTERVAL_S."""
         next_call = self._calls.popleft
         page = self._page
         capture = self._output_capture
@@ -165,7 +165,7 @@ class HandlerProcess:
             except IndexError:
                 return
             if call.memory_bytes and self._has_outgrown(call.memory_bytes):
-                self._exit_for_replacement()  # The pool gives the call to another process.
+                self._exit_for_replacement()  # The pool moves the call to another process.
             expected_s = estimates_s.get(call.type, UNKNOWN_S)
             if expected_s > SHORT_S and page.has_results:
                 self._flush(ended_utc)
@@ -176,7 +176,7 @@ class HandlerProcess:
                 outcome, report = make(call)
             ended_utc = time.time()
             took_s = ended_utc - started_utc
-            # The estimate rises at once and falls slowly, so that results seldom wait behind a long call.
+            # The estimate rises immediately and decays slowly, so that results rarely wait behind a long call.
             estimates_s[call.type] = took_s if took_s > expected_s else expected_s * 0.8 + took_s * 0.2
 
             done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
@@ -190,10 +190,10 @@ class HandlerProcess:
                 self._flush(ended_utc)
 
     def _exit_for_replacement(self, last_result: bytes = b"") -> NoReturn:
-        """Ask the pool for a replacement, and exit. `last_result` is put into shared memory instead of being sent.
+        """Request a replacement from the pool and exit. `last_result` goes into shared memory instead of being sent.
 
-        The pool reads that result from shared memory after this process and its descendants have died, so the call ends
-        only when they are gone.
+        The pool reads that result only after this process and its descendants have died, so the call does not finish
+        until they are gone.
         """
         with self._results_lock:
             if self._page.has_results:
@@ -217,10 +217,10 @@ class HandlerProcess:
         with self._results_lock:
             if not self._page.add(item):
                 self._send_results()
-                self._page.add(item)  # An empty page has room for the longest report.
+                self._page.add(item)  # An empty page fits the longest report.
 
     def _flush(self, now_utc: float) -> None:
-        """Send the pending results, and now and then check whether this process should be replaced.
+        """Send the pending results, and periodically check whether this process should be replaced.
 
         The main thread calls this between calls.
         """
@@ -254,11 +254,11 @@ class HandlerProcess:
             self._send_notice(RecycleRequested(is_urgent=False))
 
     def _memory_bytes(self) -> int:
-        """The resident memory of this process."""
+        """Return this process's resident memory."""
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
 
     def _private_bytes(self) -> int:
-        """The memory of this process without file-backed pages, which do not count against limits."""
+        """Return this process's memory excluding file-backed pages, which do not count against limits."""
         _, resident, shared, *_ = os.pread(self._statm_fd, 200, 0).split()
         return (int(resident) - int(shared)) * self._page_bytes
 
@@ -269,18 +269,18 @@ class HandlerProcess:
             os._exit(0)  # The pool is gone.
 
     def _send_record(self, record: Logged) -> None:
-        with contextlib.suppress(OSError):  # A forked child has no pipe, and exit hooks may log after the pool's end.
+        with contextlib.suppress(OSError):  # A forked child has no pipe, and exit hooks may log after the pool is gone.
             self._pool.send_notice(record)
 
     # -- Signals -------------------------------------------------------------------------------------------------------
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
-        """Handle TERM in the main thread. The watcher sends it for one call; a TERM from outside ends any call."""
+        """Handle SIGTERM in the main thread. The watcher's signal targets one call; an external one stops any call."""
         wanted = self._term_target
         self._term_target = 0
         running = self._call_runner.running
         if wanted and wanted != running:
-            return  # That call has already ended.
+            return  # That call already finished.
         if not running:
             raise SystemExit(0)
         self._call_runner.terminated_call = running
@@ -289,7 +289,7 @@ class HandlerProcess:
     # -- The watcher ---------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        """The watcher thread: answer control messages, and look after slow calls, until the pool is gone."""
+        """Run the watcher thread: handle control messages and monitor slow calls until the pool is gone."""
         poll = select.poll()
         poll.register(self._pool.control, select.POLLIN)
         poll.register(self._wake_watcher_fd, select.POLLIN)
@@ -307,7 +307,7 @@ class HandlerProcess:
                 idle_ticks += 1
                 if idle_ticks > TICKS_AWAKE:
                     self._watcher_sleeps = True
-                    if self._is_busy:  # The main thread has just become busy, and may not wake us.
+                    if self._is_busy:  # The main thread just became busy and may not wake us.
                         self._watcher_sleeps = False
                 continue
             idle_ticks = 0
@@ -343,7 +343,7 @@ class HandlerProcess:
         return True
 
     def _give_back(self, last: int) -> Taken:
-        """Drop all unstarted calls up to number `last`, including unread ones. Returns the notice with their range."""
+        """Drop all unstarted calls up to number `last`, including unread ones, and return a notice with their range."""
         with self._calls_lock:
             self._given_back_up_to = last
             first = self._last_read_number + 1
@@ -354,14 +354,16 @@ class HandlerProcess:
                 return Taken(first, last)
 
     def _terminate(self, number: int) -> None:
-        """Drop a call that has not started. Interrupt a running one: by cancellation if it is async, else by TERM."""
+        """Drop an unstarted call, or interrupt a running one: by cancellation if it is async, otherwise with
+        SIGTERM.
+        """
         if self._drop_if_unstarted(number):
             self._send_notice(Taken(number, number))
         else:
             self._interrupt_running_call(number)
 
     def _drop_if_unstarted(self, number: int) -> bool:
-        """Keep a call from starting, whether it is unread or queued. Returns False if it is too late for that."""
+        """Prevent an unread or queued call from starting. Returns False if it is too late."""
         with self._calls_lock:
             is_unread = number > self._last_read_number
             waiting = [call for call in tuple(self._calls) if call.number == number]
@@ -375,7 +377,7 @@ class HandlerProcess:
         return is_unread or bool(waiting)
 
     def _interrupt_running_call(self, number: int) -> None:
-        """Cancel or signal a call as soon as its handler runs. Does nothing if the call has ended."""
+        """Cancel or signal a call as soon as its handler is running. No-op if the call has finished."""
         for _ in range(TERMINATE_TRIES):
             if self._call_runner.running == number:
                 if not self._call_runner.cancel(number):
@@ -383,12 +385,12 @@ class HandlerProcess:
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
                 return
             if self._page.last_started > number:
-                return  # The call has ended.
-            time.sleep(TICK_S)  # The call is about to start, or was the last to end.
+                return  # The call has finished.
+            time.sleep(TICK_S)  # The call is about to start, or was the last to finish.
 
 
 def _serve(pool: PoolConnection, page: SharedPage) -> None:
-    """Read the Setup from the pool, and serve as the kind of process that it asks for."""
+    """Read the Setup from the pool, and run as a concurrent or sequential process accordingly."""
     # The pool sends nothing else before Ready, so exactly one frame is read here.
     received = bytearray()
     while not (frames := list(take_frames(received))):
@@ -405,19 +407,19 @@ def _serve(pool: PoolConnection, page: SharedPage) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """The program. Its arguments are the descriptors of the PoolConnection, and that of the page."""
+    """Entry point. The arguments are the PoolConnection's descriptors, followed by the shared page's."""
     *connection_fds, page_fd = map(int, arguments)
     linux.prctl(linux.PR_SET_NAME, b"taskd-handlers")
     for descriptor in connection_fds:
         os.set_inheritable(descriptor, False)
-    faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback among what the call has printed.
+    faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback in the call's output.
     page = SharedPage(page_fd)
     os.close(page_fd)
     pool = PoolConnection(*connection_fds)
     try:
         _serve(pool, page)
     except BaseException:
-        # Python would wait for threads and atexit hooks for ever. This signal also ends C code that holds the GIL.
+        # Python would wait forever for threads and atexit hooks. SIGALRM also kills C code that holds the GIL.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(EXIT_S)
         raise

@@ -1,7 +1,7 @@
-"""Keeps the right number of handler processes: starts them, recycles them, and backs off after failed starts.
+"""Maintains the target number of handler processes: starts and recycles them, and backs off after failed starts.
 
-The *loader* is the process that imports the modules first, to find out which handlers exist. A *step* is one part of
-loading, such as the import of one module. A process is *proved* if its exit does not count as a failed start.
+The loader is the first process to import the modules, and discovers which handlers exist. A step is one part of
+loading, such as importing one module.
 """
 
 from __future__ import annotations
@@ -23,41 +23,41 @@ from taskd.worker.runner.handlers.child import Child
 from taskd.worker.runner.handlers.messages import Ready, Setup
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
-SKIPPED_MAX = 100  # Loading is given up after this many skipped steps.
-BACKOFF_S_MIN = 0.1  # The shortest pause after a process has failed to start.
+SKIPPED_MAX = 100  # Give up loading after this many skipped steps.
+BACKOFF_S_MIN = 0.1  # The shortest delay after a failed start.
 BACKOFF_S_MAX = 30.0
-FAILURES_MAX = 3  # After this many failed starts in a row, waiting calls fail.
-PROVED_S = 10.0  # A start counts as successful if the process lived this long, or completed a call.
+FAILURES_MAX = 3  # After this many consecutive failed starts, waiting calls fail.
+PROVED_S = 10.0  # A start counts as successful if the process lived this long or completed a call.
 LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_S_MAX = 15.0
-# A process that is not ready after this time is replaced. The time doubles with each try, because many processes that
-# start together on a busy machine may need more.
+# A process that is not ready in time is replaced. The timeout doubles with each try, because many processes starting
+# together on a busy machine may need longer.
 START_S_FIRST = 60.0
 START_S_MAX = 480.0
-LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the process that loads the modules.
+LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the loader.
 
 
 class ProcessManager:
-    """The processes of a pool. `start_child` starts one, and may raise OSError."""
+    """Manages a pool's processes. `start_child` starts one and may raise OSError."""
 
     def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
-        self.problems: list[LoadProblem] = []  # what could not be loaded, and why
-        self._timeout_problems: set[LoadProblem] = set()  # the problems that a longer time limit may solve
+        self.problems: list[LoadProblem] = []  # load errors
+        self._timeout_problems: set[LoadProblem] = set()  # problems that a longer timeout may fix
         self.last_failure = ""  # why the last start failed
         self.is_machine_at_fault = False  # whether the machine caused that failure
-        # Why the modules on disk cannot replace those that the processes have loaded. Empty if they can.
+        # Why the modules on disk cannot replace the loaded ones. Empty if they can.
         self.broken_code: list[LoadProblem] = []
         self.setup = setup
         self._start_child = start_child
-        self._crashing_steps: tuple[str, ...] = ()  # steps of loading that end the process
-        self._loader: Child | None = None  # the process that finds out which handlers exist
-        self._reloaded_at: float | None = None  # monotonic: when the last reload began
+        self._crashing_steps: tuple[str, ...] = ()  # loading steps that crash the process
+        self._loader: Child | None = None  # the process that discovers which handlers exist
+        self._reloaded_at: float | None = None  # monotonic start time of the last reload
         self._wanted_count = count
         self._start_timeout_s = START_S_FIRST
-        self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # of processes that are not ready yet
-        self._failed_start_count = 0  # failed starts in a row
+        self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # for processes that are not ready yet
+        self._failed_start_count = 0  # consecutive failed starts
         self._is_respawn_enabled = (
             False  # Whether missing processes are started. False before loading and after `close`.
         )
@@ -66,21 +66,21 @@ class ProcessManager:
 
     @property
     def is_crash_looping(self) -> bool:
-        """Whether no process takes calls, and starting one has failed again and again."""
+        """Whether no process accepts calls and starting one keeps failing."""
         return self._failed_start_count >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
 
     @property
     def lacks_code(self) -> bool:
-        """Whether no process takes calls, and new ones cannot import the handlers."""
+        """Whether no process accepts calls and new ones cannot import the handlers."""
         return bool(self.broken_code) and not any(child.takes_calls for child in self.children)
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
     async def load(self, step_s: float) -> bool:
-        """Load all modules in one process to find the handlers. Then replace the other processes with new ones.
+        """Load all modules in one process to discover the handlers, then replace the other processes.
 
-        A loading step that ends the process is skipped from now on. A step that takes longer than `step_s` seconds is
-        skipped in this call only. Returns True if no step was too slow. Raises OSError.
+        A loading step that crashes the process is skipped from now on. A step that exceeds `step_timeout_s` is skipped
+        in this call only. Returns True if no step timed out. Raises OSError.
         """
         self._loop = asyncio.get_running_loop()
         slow_steps: tuple[str, ...] = ()
@@ -91,7 +91,7 @@ class ProcessManager:
             self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
             self.children.append(child)
             is_in_time = await self._wait_for_loading(child, step_s)
-            if self._loader is None:  # `on_ready` has taken the loader's handlers.
+            if self._loader is None:  # `on_ready` has adopted the loader's handlers.
                 break
 
             child.kill()
@@ -119,9 +119,9 @@ class ProcessManager:
         return is_in_time and not slow_steps
 
     async def reload(self, setup: Setup, step_s: float) -> bool:
-        """Load the modules again in a new process, and let that replace the others when their calls have ended.
+        """Reload the modules in a new process, which replaces the others once their calls have finished.
 
-        Returns False, and sets `broken_code`, if the new process has problems that the old ones do not have.
+        Returns False and sets `broken_code` if the new process has problems that the old ones do not.
         """
         self._loop = asyncio.get_running_loop()
         self._reloaded_at = time.monotonic()
@@ -132,7 +132,7 @@ class ProcessManager:
             return False
         self.children.append(child)
         is_in_time = await self._wait_for_loading(child, step_s)
-        if self._loader is not None:  # It has died or is too slow, because `on_ready` clears this.
+        if self._loader is not None:  # It died or timed out; otherwise `on_ready` would have cleared this.
             child.kill()
             await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
             self._loader = None
@@ -142,7 +142,7 @@ class ProcessManager:
         return not self.broken_code
 
     def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
-        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` has found."""
+        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` discovered."""
         self._loop = asyncio.get_running_loop()
         self.handlers = loaded.handlers
         self.problems = list(loaded.problems)
@@ -151,18 +151,18 @@ class ProcessManager:
         self._replace_others(setup, None)
 
     def keep_at_least(self, count: int) -> None:
-        """Raise the wanted number of processes to `count`, and start the missing ones."""
+        """Raise the target number of processes to `count`, and start the missing ones."""
         self._wanted_count = max(self._wanted_count, count)
         self._start_missing()
 
     def retire(self, child: Child) -> None:
-        """End a process, and keep one process less."""
+        """Stop a process and reduce the target count by one."""
         self._wanted_count = max(1, self._wanted_count - 1)
         child.has_started_well = True
         child.leave()
 
     async def close(self) -> None:
-        """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
+        """Let idle processes exit and kill the others. Returns when all have exited, or after a timeout."""
         self._is_respawn_enabled = False
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()
@@ -177,7 +177,7 @@ class ProcessManager:
             await self._wait_until(CLOSE_S_MAX, lambda: not self.children)
 
     async def _wait_for_loading(self, child: Child, step_s: float) -> bool:
-        """Wait until the process is ready or gone. Returns False if a loading step takes longer than `step_s`."""
+        """Wait until the process is ready or has exited. Returns False if a loading step exceeds `step_timeout_s`."""
         step = ""
         began_at = time.monotonic()
         while not await self._wait_until(step_s / 10, partial(self._is_ready_or_gone, child)):
@@ -192,7 +192,7 @@ class ProcessManager:
         return child.is_ready or child not in self.children
 
     async def _wait_until(self, timeout_s: float, condition: Callable[[], bool]) -> bool:
-        """Wait until the condition is true or the time is up, and return the condition."""
+        """Wait until `condition` is true or the timeout expires, and return its value."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not condition():
@@ -200,13 +200,13 @@ class ProcessManager:
                     await self._children_changed.wait()
         return condition()
 
-    # -- Events of processes -------------------------------------------------------------------------------------------
+    # -- Process events ------------------------------------------------------------------------------------------------
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """Handle a process that has loaded its modules.
 
-        The loader determines the handlers. Any other process must have all of them, or it is ended. If it has them, it
-        takes the place of a process that wants recycling, if there is one.
+        The loader determines the handlers. Any other process is stopped unless it has all of them, in which case it
+        replaces a process that is waiting to be recycled, if there is one.
         """
         self._children_changed.set()
         self._cancel_start_timer(child)
@@ -218,11 +218,11 @@ class ProcessManager:
         if child.is_leaving:
             return
 
-        # A process from before the last reload may have read older files, and must not overrule what the reload found.
+        # A process started before the last reload may have read older files, and must not override the reload's result.
         has_newest_code = self._reloaded_at is None or child.started_at > self._reloaded_at
         missing_types = {info.type for info in self.handlers} - {info.type for info in ready.handlers}
         if missing_types:
-            # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
+            # The modules changed on disk. The exit counts as a failed start, so the start is retried later.
             if has_newest_code:
                 self.broken_code = _why_unusable(ready)
             child.leave()
@@ -236,7 +236,7 @@ class ProcessManager:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
-        """Offer the handlers that a process has loaded. If a reload has broken the code, the old processes stay."""
+        """Adopt the handlers that the loader found. If a reload broke the code, keep the old processes instead."""
         has_lost_all_handlers = self.handlers and child.setup.modules and not ready.handlers
         if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
@@ -253,29 +253,29 @@ class ProcessManager:
             self._replace_others(child.setup, child)
 
     def _has_new_load_problem(self, ready: Ready) -> bool:
-        """Whether a step of loading has failed that works in the present processes."""
+        """Whether a loading step failed that succeeded in the current processes."""
         newly_failed_steps = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
         return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
 
     def _replace_others(self, setup: Setup, child: Child | None) -> None:
-        """Replace all processes but `child` with processes that have this setup."""
+        """Replace all processes except `child` with ones that use this setup."""
         self.setup = setup
         for other in self.children:
             if other is not child:
-                other.has_started_well = True  # We end this process, so its exit is not a failed start.
+                other.has_started_well = True  # We are stopping this process, so its exit is not a failed start.
                 other.leave()
         self._is_respawn_enabled = True
         self.try_again()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
-        """Start a replacement. The old process works until the new process is ready, unless `is_urgent` is set."""
+        """Start a replacement. Unless `is_urgent`, the old process keeps working until the new one is ready."""
         if is_urgent:
             child.leave()
             child.take_back()
         self._start_missing()
 
     def on_exit(self, child: Child) -> None:
-        """Replace a process that has ended, with a delay if it ended early."""
+        """Replace a process that exited, with backoff if it exited early."""
         self.children.remove(child)
         self._cancel_start_timer(child)
         self._children_changed.set()
@@ -290,7 +290,7 @@ class ProcessManager:
             )
 
     def try_again(self) -> None:
-        """Start the missing processes without a pause, because the machine works again."""
+        """Reset the backoff and start the missing processes immediately."""
         self._failed_start_count = 0
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()
@@ -317,11 +317,11 @@ class ProcessManager:
             self._respawn_timer = self._loop.call_soon(self._resume_starting)
 
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
-        """Kill a process that has not become ready in time, and allow the next one twice as long."""
+        """Kill a process that did not become ready in time, and double the timeout for the next one."""
         reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
         say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
         self._start_timeout_s = min(2 * waited_s, START_S_MAX)
-        child.has_started_well = True  # Waiting calls must not fail for a hang that may pass.
+        child.has_started_well = True  # Waiting calls must not fail because of a possibly transient hang.
         child.kill()
 
     def _cancel_start_timer(self, child: Child) -> None:
@@ -339,13 +339,13 @@ class ProcessManager:
         self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
 
     def _resume_starting(self) -> None:
-        """End the pause between two starts, and start the next missing process."""
+        """Clear the respawn timer and start the next missing process."""
         self._respawn_timer = None
         self._start_missing()
 
 
 def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
-    """The problem of a process that has died while it loaded the modules, or has exceeded this time."""
+    """Describe a process that died while loading the modules, or that exceeded the timeout `exceeded_s`."""
     step = child.step or "the start of handler processes"
     if exceeded_s is None:
         return LoadProblem(f"{step} crashed its process", end_of(child))
@@ -353,7 +353,7 @@ def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
 
 
 def _why_unusable(ready: Ready) -> list[LoadProblem]:
-    """Why a process that has loaded the modules cannot replace one with older code."""
+    """Explain why a newly loaded process cannot replace one with older code."""
     if ready.problems:
         return list(ready.problems)
     if ready.handlers:
@@ -366,13 +366,13 @@ def _is_machine_at_fault(child: Child) -> bool:
 
 
 def end_of(child: Child) -> str:
-    """How a process ended, and the end of its stderr."""
+    """Describe how a process exited, including the tail of its stderr."""
     words = child.stderr_tail
     return f"{status_words(child.status)}{': ' if words else ''}{words}"
 
 
 def status_words(status: int) -> str:
-    """Describe an exit code, or a negative signal number."""
+    """Describe an exit code or a negated signal number."""
     if status >= 0:
         return f"it ended with exit code {status}"
     try:

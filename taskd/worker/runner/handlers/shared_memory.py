@@ -1,8 +1,8 @@
-"""Memory that the pool shares with one handler process: the current call, and the results that are not yet sent.
+"""Memory that the pool shares with one handler process, holding the current call and the unsent results.
 
-A process sends its results in batches. If unsent results died with the process, finished calls would run again, and the
-pool could not know which call crashed it. Shared memory outlives the process, so the pool knows every result and the
-call that was running. The cost per call is one copy and a few stores.
+A process sends its results in batches. If unsent results died with the process, finished calls would rerun, and the
+pool could not tell which call crashed it. Shared memory outlives the process, so the pool knows every result and which
+call was running. The cost per call is one copy and a few stores.
 
 Only the process writes. The pool reads the results only after the process has died.
 """
@@ -19,12 +19,12 @@ from taskd.util.system import linux
 from taskd.worker.runner.handlers.messages import Done, decode_done
 
 PAGE_BYTES = 4 << 20  # Size of the mapping. Only the parts that were written use memory.
-# Offsets of eight-byte words.
+# Indexes of eight-byte words.
 _BEGUN, _STARTED, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
 _WORDS = 8
-_ARRAY_HEAD = 5  # msgpack: 0xdd and a count of four bytes.
-_ITEMS = _WORDS * 8 + HEAD_BYTES + _ARRAY_HEAD  # Results begin here, after room for the head of their frame.
-_LENGTH_BITS = 32  # Count and length of the results share one word, so that they change together.
+_ARRAY_HEAD = 5  # msgpack: 0xdd and a four-byte count.
+_ITEMS = _WORDS * 8 + HEAD_BYTES + _ARRAY_HEAD  # Results start here, leaving space for their frame's header.
+_LENGTH_BITS = 32  # The count and length of the results share one word, so that they are updated atomically.
 _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 
 
@@ -39,11 +39,11 @@ class SharedPage:
 
     @staticmethod
     def make() -> int:
-        """The descriptor of a new, empty page. Raises OSError."""
+        """Create a new, empty page and return its descriptor. Raises OSError."""
         descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
         try:
             os.ftruncate(descriptor, PAGE_BYTES)
-            # A handler could truncate the file, and then reading it would crash the daemon (SIGBUS).
+            # Otherwise a handler could truncate the file, and reading it would crash the daemon (SIGBUS).
             linux.seal_size(descriptor)
         except OSError:
             os.close(descriptor)
@@ -60,13 +60,13 @@ class SharedPage:
     # -- Written by the process ----------------------------------------------------------------------------------------
 
     def enter(self, step: str) -> None:
-        """Record the loading step that starts now. Empty means that loading is over."""
+        """Record the current loading step. An empty string means that loading is complete."""
         text = step.encode(errors="replace")[:1024]
         self._memory[_ITEMS : _ITEMS + len(text)] = text
         self._words[_STEP] = len(text)
 
     def begin(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
-        """Record the call that starts now, and the offsets at which its output starts."""
+        """Record the call that is starting, and the offsets at which its output starts."""
         words = self._words
         self._times[_STARTED] = started_utc
         words[_STDOUT] = stdout_from
@@ -74,7 +74,7 @@ class SharedPage:
         words[_BEGUN] = number
 
     def add(self, item: bytes) -> bool:
-        """Add a result (the msgpack of a Done). Returns False if the page is full."""
+        """Append a msgpack-encoded Done. Returns False if the page is full."""
         results = self._words[_RESULTS]
         start = _ITEMS + (results & _LENGTH_MASK)
         stop = start + len(item)
@@ -86,13 +86,13 @@ class SharedPage:
 
     @property
     def has_results(self) -> bool:
-        """Whether the page has results that were not sent yet."""
+        """Whether the page holds unsent results."""
         return self._words[_RESULTS] != 0
 
     def frame(self) -> memoryview:
-        """All unsent results as one frame. The length and msgpack's array header are written in front of them.
+        """Return all unsent results as one frame, without copying them.
 
-        So the results are sent without being copied.
+        The length prefix and msgpack array header are written in place before the results.
         """
         count, length = divmod(self._words[_RESULTS], 1 << _LENGTH_BITS)
         head = (length + _ARRAY_HEAD).to_bytes(HEAD_BYTES, "big") + b"\xdd" + count.to_bytes(4, "big")
@@ -101,19 +101,18 @@ class SharedPage:
         return self._view[start : _ITEMS + length]
 
     def forget(self) -> None:
-        """Clear the results after they were sent."""
         self._words[_RESULTS] = 0
 
     # -- Read by the pool ----------------------------------------------------------------------------------------------
 
     @property
     def step(self) -> str:
-        """The step of loading that the process was taking, if any."""
+        """The loading step that the process was in, if any."""
         return self._memory[_ITEMS : _ITEMS + min(self._words[_STEP], 1024)].decode(errors="replace")
 
     @property
     def last_started(self) -> int:
-        """The number of the call that started last."""
+        """The number of the most recently started call."""
         return self._words[_BEGUN]
 
     @property
@@ -127,7 +126,7 @@ class SharedPage:
         return self._words[_STDOUT], self._words[_STDERR]
 
     def results(self) -> list[Done]:
-        """The results that the process did not send. Empty if the process has corrupted them."""
+        """Return the results that the process did not send, or an empty list if it corrupted them."""
         try:
             return decode_done(self.frame()[HEAD_BYTES:]) if self.has_results else []
         except (msgspec.DecodeError, OverflowError, ValueError):

@@ -1,6 +1,6 @@
-"""Notices what a call has done to `sys.stdout` and `sys.stderr`, which later calls of its process need too.
+"""Detects when a call closes or replaces `sys.stdout` or `sys.stderr`, which later calls in the process also need.
 
-The streams are never put back. A replacement that is dropped would close the descriptor or the buffer that it shares.
+The streams are never restored: dropping a replacement would close the descriptor or buffer that it shares.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ REPLACED_WARNING = (
 
 
 class StandardStreams:
-    """The streams of this process, as they are once the application is loaded."""
+    """This process's standard streams, as they were after the application was loaded."""
 
     def __init__(self) -> None:
-        self.are_closed = False  # True: later calls could not print, so the process has to be replaced.
+        self.are_closed = False  # Later calls could not print, so the process must be replaced.
         self._loaded = (sys.stdout, sys.stderr)
         for stream in self._loaded:
             if isinstance(stream, TextIOWrapper):
-                # Line buffering keeps the last output of a process that crashes.
+                # Line buffering preserves the last output of a process that crashes.
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
 
     def flush(self) -> tuple[str, ...]:
@@ -39,7 +39,7 @@ class StandardStreams:
             try:
                 fcntl.fcntl(descriptor, fcntl.F_GETFD)  # Raises OSError if the descriptor is closed.
                 stream.flush()
-            except Exception as error:  # The stream may be any object of the application.
+            except Exception as error:  # The application may have installed any object as the stream.
                 self.are_closed |= isinstance(error, OSError | ValueError)
         if current == self._loaded:
             return ()

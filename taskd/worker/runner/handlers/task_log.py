@@ -1,4 +1,4 @@
-"""Sends the records of `logging` to the output of the running task, and to the worker's log."""
+"""Routes `logging` records to the running task's output and to the worker's log."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ LINE_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 def lower_root_level() -> None:
-    """Let records of the level INFO pass. Call this before the application is loaded, which may set another level."""
+    """Set the root log level to INFO. Call this before loading the application, which may override it."""
     logging.getLogger().setLevel(logging.INFO)
 
 
 class TaskLog(logging.Handler):
-    """A handler for the root logger. Add it after the application is loaded, or `logging.basicConfig` does nothing.
+    """A handler for the root logger. Add it after loading the application, or `logging.basicConfig` becomes a no-op.
 
-    In a shared process, stderr goes to the worker's log too. So records are not also printed there.
+    In a shared process, stderr already goes to the worker's log, so records are not printed to it.
     """
 
     def __init__(self, send: Callable[[Logged], None], *, is_shared: bool = False) -> None:
@@ -42,12 +42,12 @@ class TaskLog(logging.Handler):
             self.handleError(record)
 
     def report_failure(self, report: Report) -> None:
-        """Write to the worker's log that the running call has failed."""
+        """Log the running call's failure to the worker's log."""
         if report.error is not None:
             self._forward(logging.WARNING, "", f"{report.error.type}: {report.error.message}")
 
     def _forward(self, level: int, logger: str, text: str) -> None:
-        """Send a record to the worker's log, with the task id and the handler of the running call, if any."""
+        """Send a record to the worker's log, tagged with the running call's task ID and handler, if any."""
         describe = handler_call.get(None)
         call = describe() if describe is not None else None
         task_id = call.task_id if call is not None else ""
@@ -56,7 +56,7 @@ class TaskLog(logging.Handler):
 
 
 def _is_printed_elsewhere(record: logging.LogRecord) -> bool:
-    """Whether a handler of the application writes this record to the task's output."""
+    """Whether one of the application's logging handlers writes this record to the task's output."""
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
         for handler in logger.handlers:

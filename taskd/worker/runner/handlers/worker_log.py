@@ -1,4 +1,4 @@
-"""Writes the records of handlers, and the output of shared processes, to the worker's log at a limited rate."""
+"""Writes handler log records and the output of shared processes to the worker's log, with rate limiting."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from taskd.worker.runner.handlers.messages import TEXT_CHARS_MAX, Logged
 
 RECORDS_PER_S = 200
 RECORDS_AT_ONCE = 2000
-# The output of a shared process is read at this interval. While there is none, the interval doubles.
+# A shared process's output is polled at this interval, which doubles while there is none.
 READ_S_MIN = 0.1
 READ_S_MAX = 2.0
 
 
 class HandlerLog:
-    """The records of all handler processes of a worker. The next record counts those that were dropped."""
+    """The rate-limited log for all of a worker's handler processes. Drop counts are added to the next record."""
 
     def __init__(self) -> None:
         self._bucket = TokenBucket(RECORDS_PER_S, RECORDS_AT_ONCE, time.monotonic())
         self._dropped = 0
-        self._dropped_bytes = 0  # of output that was never read
+        self._dropped_bytes = 0  # output that was never read
 
     def write(self, record: Logged) -> None:
-        """Log a handler's record or the error of a failed call, unless the rate limit drops it."""
+        """Log a handler's record or a failed call's error, unless the rate limit drops it."""
         fields = self._admit()
         if fields is None:
             return
         if record.task_id:
             fields |= {"handler": record.handler, "task": record.task_id}
-        # The text is a field, because the log has fixed events, and escapes the values of fields.
+        # The text goes in a field, because the log has fixed event names and escapes field values.
         if record.logger:
             level = min(max(record.level // 10 * 10, logging.DEBUG), logging.ERROR)  # a standard level
             say(level, "handler log", **fields, logger=record.logger, text=record.text)
@@ -44,7 +44,7 @@ class HandlerLog:
             say(logging.WARNING, "a call has failed", **fields, error=record.text)
 
     def write_output(self, stream: str, data: bytes, skipped_bytes: int) -> None:
-        """Write one record for each line that a shared process has printed."""
+        """Log one record per line that a shared process printed."""
         self._dropped_bytes += skipped_bytes
         for line in data.splitlines():
             if (fields := self._admit()) is not None:
@@ -52,9 +52,9 @@ class HandlerLog:
                 say(logging.INFO, "handler output", **fields, stream=stream, text=text)
 
     def _admit(self) -> dict[str, object] | None:
-        """Count one record against the rate limit. Returns None if it has to be dropped.
+        """Count one record against the rate limit, and return None if it must be dropped.
 
-        Otherwise returns extra log fields that say how much was dropped since the last record, and resets these counts.
+        Otherwise return extra log fields with the amounts dropped since the last record, and reset those counts.
         """
         if not self._bucket.take(time.monotonic()):
             self._dropped += 1
@@ -66,9 +66,9 @@ class HandlerLog:
 
 
 class LoggedOutput:
-    """Passes what a shared process prints to the log. The worker reads it, so a crash or a blocked loop loses nothing.
+    """Forwards a shared process's output to the log. The worker reads it, so a crash or blocked loop loses nothing.
 
-    `stdout` and `stderr` are the descriptors of the files in memory to which the process writes.
+    `stdout` and `stderr` are the descriptors of the in-memory files that the process writes to.
     """
 
     def __init__(self, log: HandlerLog, stdout: int, stderr: int) -> None:
@@ -80,27 +80,27 @@ class LoggedOutput:
         self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
 
     def expect_output(self) -> None:
-        """Read soon, because the process gets new calls."""
+        """Reset the polling interval, because the process is receiving new calls."""
         if self._pause_s > READ_S_MIN:
             self._timer.cancel()
             self._pause_s = READ_S_MIN
             self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
 
     def close(self) -> None:
-        """Read the rest, because the process has ended."""
+        """Stop polling and log the remaining output, after the process has exited."""
         self._timer.cancel()
         self._read()
 
     def _keep_reading(self) -> None:
-        """Log new output, and schedule the next read. The interval grows while the process prints nothing."""
+        """Log new output and schedule the next poll, backing off while the process prints nothing."""
         self._pause_s = READ_S_MIN if self._read() else min(2 * self._pause_s, READ_S_MAX)
         self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
 
     def _read(self) -> bool:
-        """Log the new output, or its last OUTPUT_TAIL_BYTES. Returns whether there was any."""
+        """Log the new output, up to its last OUTPUT_TAIL_BYTES. Return whether there was any."""
         before = dict(self._offsets)
         for stream, descriptor in self._descriptors.items():
-            with contextlib.suppress(OSError):  # The process chooses the size of the file.
+            with contextlib.suppress(OSError):  # The process controls the file's size.
                 size = os.fstat(descriptor).st_size
                 if size == before[stream]:
                     continue
@@ -108,6 +108,6 @@ class LoggedOutput:
                 start = max(offset, size - OUTPUT_TAIL_BYTES)
                 self._offsets[stream] = size
                 self._log.write_output(stream, os.pread(descriptor, size - start, start), start - offset)
-                if size > 2 * OUTPUT_TAIL_BYTES:  # The tail stays, to explain a process that fails to load.
+                if size > 2 * OUTPUT_TAIL_BYTES:  # Keep the tail, to explain a process that fails to load.
                     drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
         return self._offsets != before

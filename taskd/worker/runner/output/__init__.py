@@ -1,1 +1,1 @@
-"""The output of attempts on a worker: storing it, and reading it."""
+"""Stores and reads the output of attempts on a worker."""

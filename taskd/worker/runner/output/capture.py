@@ -1,7 +1,7 @@
-"""The output files of one attempt, from its start until its end is in the journal.
+"""An attempt's output files, from its start until its outcome is journaled.
 
-The worker makes two new files for each attempt, and the shim appends to them (worker/supervisor/shim/output.py). So the
-output continues while the worker is restarted.
+The worker creates two files per attempt, and the shim appends to them (worker/supervisor/shim/output.py), so output
+continues while the worker restarts.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from taskd.worker.runner.output.retention import STREAMS, UNKNOWN_AUTHOR, Stream
 
 
 class Capture:
-    """The files of an attempt in `directory`. Their names are its fencing token and the name of the stream."""
+    """An attempt's output files in `directory`, named after its fencing token and the stream."""
 
     def __init__(self, directory: str, key: AttemptKey) -> None:
         self.key = key
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
-        self.keeps_short = False  # True: keep even short output, because the task's record may drop this report.
+        self.keeps_short = False  # Set if the task's record may drop this report.
         self.author = UNKNOWN_AUTHOR
-        self.sizes: dict[Stream, int] = {}  # known when the attempt has ended
-        self.errors: dict[Stream, OSError] = {}  # why a file could not be read when the attempt ended
+        self.sizes: dict[Stream, int] = {}  # set when the attempt finishes
+        self.errors: dict[Stream, OSError] = {}  # errors from reading the files when the attempt finished
         self.ended = asyncio.Event()
 
     def create(self) -> list[int]:
-        """Make the files. Returns descriptors that append to stdout and stderr. Raises OSError."""
+        """Create the files, and return append-only descriptors for stdout and stderr. Raises OSError."""
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         files: list[int] = []
         try:
@@ -45,14 +45,14 @@ class Capture:
         return files
 
     def end(self) -> WrittenOutput:
-        """Mark the attempt as ended, and return the sizes and tails of its output. Read errors go into `errors`."""
+        """Mark the attempt as finished, and return its output sizes and tails. Read errors are stored in `errors`."""
         stdout_tail = self._read_tail("stdout")
         stderr_tail = self._read_tail("stderr")
         self.ended.set()
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
 
     def _read_tail(self, stream: Stream) -> bytes:
-        """Note the size of a file, and return its tail."""
+        """Record a file's size and return its tail."""
         self.sizes[stream] = 0
         try:
             size = self.sizes[stream] = os.stat(self.paths[stream]).st_size
@@ -67,8 +67,7 @@ class Capture:
             return b""
 
     def is_in_report(self, stream: Stream) -> bool:
-        """Whether the task's record has all of this stream, so that the file is no longer needed. Only valid after the
-        attempt has ended."""
+        """Whether the task's record holds this entire stream, making the file unnecessary. Valid after `finish`."""
         return self.sizes[stream] <= (0 if self.keeps_short else OUTPUT_TAIL_BYTES)
 
     def remove(self, stream: Stream) -> None:
@@ -78,6 +77,6 @@ class Capture:
 
 
 def attempt_of(name: str) -> tuple[bytes, int, Stream]:
-    """The task id, the number of the attempt and the stream in the name of a file. Raises ValueError."""
+    """Parse an output file name into (task ID, attempt number, stream). Raises ValueError."""
     *_, number, task, stream = name.split(".")
     return bytes.fromhex(task), int(number), STREAMS[STREAMS.index(stream)]

@@ -1,7 +1,7 @@
-"""Captures what handlers print. The stdout and stderr of a handler process are two files in memory.
+"""Captures the stdout and stderr of a handler process in two in-memory files.
 
-Each call owns a range of these files, so nothing is copied during the call. The files also get the output of C code and
-child processes, and the last output of a process that crashes.
+Each call owns a byte range of these files, so nothing is copied during the call. The files also capture the output of C
+code and child processes, and the final output of a process that crashes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STDERR = 2
 
 
 class WrittenOutput(NamedTuple):
-    """What an attempt wrote: sizes, and the end of each stream. `_asdict` is for a Report."""
+    """The size and tail of each output stream of an attempt. Field names match those of Report."""
 
     stdout_bytes: int = 0
     stderr_bytes: int = 0
@@ -29,7 +29,7 @@ class WrittenOutput(NamedTuple):
 
 
 def make_file(name: str) -> int:
-    """The descriptor of a new file in memory that can only be appended to. Raises OSError."""
+    """Create an append-only in-memory file and return its descriptor. Raises OSError."""
     descriptor = memfd_create(name)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
     return descriptor
@@ -38,31 +38,31 @@ def make_file(name: str) -> int:
 def read_written(
     stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: int, stderr_bytes_max: int = OUTPUT_TAIL_BYTES
 ) -> WrittenOutput:
-    """What was written to these files from these offsets on."""
+    """Return the sizes and tails of the output written since the given offsets."""
     stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_from, OUTPUT_TAIL_BYTES)
     stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_from, stderr_bytes_max)
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
 class MemoryCapture:
-    """The streams of a process, by default of this one."""
+    """Splits the stdout and stderr of a process into per-call output."""
 
     def __init__(self, *descriptors: int) -> None:
-        """`descriptors` are the stdout and stderr of another process. Without them, this process is captured."""
+        """`descriptors` are the stdout and stderr of another process. If omitted, capture the current process."""
         # The offsets at which the output of the next call starts.
         self.stdout_from = 0
         self.stderr_from = 0
-        # Copies, because a handler may open a file of its own as descriptor 1, and that file must never be trimmed.
+        # Duplicate the descriptors: a handler may reopen descriptor 1 on another file, which must never be truncated.
         self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
     def take(self, stderr_bytes_max: int = OUTPUT_TAIL_BYTES) -> WrittenOutput:
-        """The output since the previous call of this method."""
+        """Return the output written since the previous `take`."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
         try:
             stdout_to = os.lseek(stdout_fd, 0, os.SEEK_END)
             stderr_to = os.lseek(stderr_fd, 0, os.SEEK_END)
-        except OSError:  # A handler has closed the descriptors, so its output is lost.
+        except OSError:  # A handler closed the descriptors, so its output is lost.
             return WrittenOutput()
         if stdout_to == self.stdout_from and stderr_to == self.stderr_from:
             return WrittenOutput()
@@ -72,7 +72,7 @@ class MemoryCapture:
         return written
 
     def bound(self) -> None:
-        """Drop old output, so that a call cannot fill the memory. Call this periodically while a call runs."""
+        """Drop old output so that a call cannot exhaust memory. Call this periodically while a call runs."""
         for descriptor, start in ((self._stdout_fd, self.stdout_from), (self._stderr_fd, self.stderr_from)):
             with contextlib.suppress(OSError):
                 size = os.lseek(descriptor, 0, os.SEEK_END)
@@ -81,19 +81,19 @@ class MemoryCapture:
 
 
 def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, bytes]:
-    """The number of bytes from `start` on, and their tail."""
+    """Return the number of bytes after offset `start`, and the last `bytes_max` of them."""
     try:
         size = os.lseek(descriptor, 0, os.SEEK_END)
         if size < start:  # The file was truncated.
             start = 0
         tail_from = max(start, size - bytes_max)
         return size - start, os.pread(descriptor, size - tail_from, tail_from)
-    except (OSError, OverflowError):  # The process chooses the offset, and the size of the file.
+    except (OSError, OverflowError):  # The task process controls both the offset and the file size.
         return 0, b""
 
 
 def _trimmed(descriptor: int, size: int) -> int:
-    """Empty a large file between two calls. Returns the offset at which the output of the next call starts."""
+    """Truncate a large file between calls. Return the offset at which the next call's output starts."""
     if size <= KEPT_BYTES_MAX:
         return size
     with contextlib.suppress(OSError):

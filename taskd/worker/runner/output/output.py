@@ -1,5 +1,7 @@
-"""The output of commands on this worker: files while they run (capture.py), kept files afterwards (retention.py), and
-one way to read both, from any offset, to the end or for as long as an attempt runs.
+"""Stores and streams the output of commands on this worker.
+
+Output goes to capture files while a command runs (capture.py) and is archived afterward (retention.py). This module
+reads both from any offset, optionally following a running attempt.
 """
 
 from __future__ import annotations
@@ -17,27 +19,30 @@ from taskd.worker.runner.output.capture import Capture, attempt_of
 from taskd.worker.runner.output.retention import POINTS_SUFFIX, STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
-# The polling interval while a reader follows the output. It grows while no output arrives.
+# Polling interval when following output. It backs off while no output arrives.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.1
-RUNNING_NAME = "running"  # The directory for the output of running commands.
+RUNNING_NAME = "running"  # Holds the output of running commands.
 
 
 class Output:
-    """Everything that the commands of one worker write. `directory` is the worker's state directory."""
+    """The live and archived output of a worker's commands. `directory` is the worker's state directory."""
 
     def __init__(self, directory: Path) -> None:
         self.archive = OutputRetention(directory / "output")
         self._directory = str(directory / RUNNING_NAME)
-        self._captures: dict[tuple[bytes, int], Capture] = {}  # by task id and number of the attempt
+        self._captures: dict[tuple[bytes, int], Capture] = {}  # by (task ID, attempt number)
 
     async def open(self, held: Collection[AttemptKey]) -> None:
-        """Get ready. `held` are the attempts of an earlier daemon that continue. Raises OSError."""
+        """Load the archive and add orphaned output to it. Raises OSError.
+
+        `held_keys` are the attempts that are still running from a previous daemon.
+        """
         await asyncio.to_thread(self.archive.open)
         await asyncio.to_thread(self._archive_lost_outputs, {key.fence for key in held})
 
     def _archive_lost_outputs(self, held: set[str]) -> None:
-        """Archive the output files that an earlier daemon has left, except those of the `held` fencing tokens.
+        """Archive the output files left by a previous daemon, except those of attempts in `held_fences`.
 
         Their attempts were lost and have no report, so these files are the only copy. Empty files are deleted.
         """
@@ -46,27 +51,27 @@ class Output:
             if dir_entry.name.rpartition(".")[0] in held:
                 continue
             if dir_entry.stat().st_size:
-                with contextlib.suppress(ValueError):  # The name is not that of an output file.
+                with contextlib.suppress(ValueError):  # Not an output file name.
                     self.archive.keep(dir_entry.path, *attempt_of(dir_entry.name))
             else:
                 os.unlink(dir_entry.path)
 
     def begin(self, key: AttemptKey) -> tuple[Capture, list[int]]:
-        """Make the files of a new attempt. The descriptors for its shim belong to the caller. Raises OSError."""
+        """Create the output files of a new attempt. The caller owns the returned descriptors. Raises OSError."""
         capture = Capture(self._directory, key)
         files = capture.create()
         self._captures[key.task_id, key.number] = capture
         return capture, files
 
     def resumed(self, key: AttemptKey) -> Capture:
-        """Register the existing files of an attempt that an earlier daemon has started, and return them."""
+        """Register and return the existing capture of an attempt started by a previous daemon."""
         capture = self._captures[key.task_id, key.number] = Capture(self._directory, key)
         return capture
 
     def release(self, capture: Capture) -> None:
-        """Archive an attempt's outputs that its report does not hold in full, and delete the others.
+        """Archive the streams that do not fit in the attempt's report, and delete the rest.
 
-        Call this once the report is in the journal.
+        Call this only after the report has been journaled.
         """
         key = capture.key.task_id, capture.key.number
         for stream in STREAMS:
@@ -74,13 +79,13 @@ class Output:
                 with contextlib.suppress(OSError):  # The disk is full. Readers can see how much is missing.
                     self.archive.keep(capture.paths[stream], *key, stream, capture.author)
             capture.remove(stream)
-        if self._captures.get(key) is capture:  # Two leaders can give the same number to different attempts.
+        if self._captures.get(key) is capture:  # Two leaders can assign the same number to different attempts.
             del self._captures[key]
 
     def locate(self, task_id: bytes, number: int, stream: Stream) -> StoredStream:
-        """The path of an attempt's stdout or stderr, and that of the cache for the metrics parsed from it.
+        """Return the paths of an attempt's stdout or stderr and of the cache of metrics parsed from it.
 
-        The files may not exist. The cache is always in the archive, so that it is deleted with the archived output.
+        The files may not exist. The cache always lives in the archive so that it is deleted with the archived output.
         """
         kept = self.archive.path(task_id, number, stream)
         capture = self._captures.get((task_id, number))
@@ -89,11 +94,11 @@ class Output:
     async def stream(
         self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False
     ) -> AsyncGenerator[tuple[int, bytes], None]:
-        """The output from `offset` on, as pairs of an offset and at most 64 KiB. The offsets skip what was dropped.
+        """Yield the output from `offset` as (offset, chunk) pairs of up to 64 KiB, skipping dropped ranges.
 
-        An `offset` below 0 counts from the end so far. The first pair is empty, and has that offset counted from the
-        start. With `follow`, this continues until the attempt has ended. There are no pairs if the attempt is unknown
-        here, or has ended and its report has all that it wrote.
+        A negative `offset` is relative to the current end. The first pair has an empty chunk and the resolved absolute
+        offset. With `follow`, keep streaming until the attempt finishes. Yields nothing if the attempt is unknown on
+        this worker, or if it has finished and its report contains all of its output.
         """
         capture = self._captures.get((task_id, number))
         path = self.archive.path(task_id, number, stream) if capture is None else capture.paths[stream]

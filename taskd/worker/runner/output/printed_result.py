@@ -1,4 +1,4 @@
-"""The result of an entry of `--each` that writes no result file: its last line of output, if that is a JSON object."""
+"""Parses a JSON object on the last line of stdout as the result of an `--each` task that writes no result file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOT_A_RESULT = (
 
 
 def printed_result(stdout_tail: bytes) -> bytes:
-    """The last line as JSON; empty if it is not an object of at most LINE_BYTES_MAX."""
+    """Return the last line as JSON, or b"" unless it is a JSON object of at most LINE_BYTES_MAX."""
     line = _last_line(stdout_tail)
     if not line.startswith(b"{") or len(line) > LINE_BYTES_MAX:
         return b""
@@ -26,7 +26,7 @@ def printed_result(stdout_tail: bytes) -> bytes:
 
 
 def with_printed_result(report: Report) -> Report:
-    """The report with its last line as the result. A line that was probably meant as a result gives a warning."""
+    """Return `report` with its last stdout line as the result, or with a warning if that line looks malformed."""
     if result := printed_result(report.stdout_tail):
         return replace(report, result=result)
     if not _last_line(report.stdout_tail).endswith(b"}"):
@@ -35,5 +35,5 @@ def with_printed_result(report: Report) -> Report:
 
 
 def _last_line(output: bytes) -> bytes:
-    """The last line that is not blank. A carriage return, as progress bars print it, also starts a line."""
+    """Return the last non-blank line. Carriage returns, as printed by progress bars, count as line breaks."""
     return output.rstrip().rpartition(b"\n")[2].rpartition(b"\r")[2].lstrip()

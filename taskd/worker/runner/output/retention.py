@@ -1,7 +1,7 @@
-"""Keeps long outputs of ended attempts on the worker, until daemon/worker/evictor.py removes them.
+"""Retains long outputs of finished attempts on the worker until daemon/worker/evictor.py evicts them.
 
-Short outputs are stored completely in the report of their attempt. The modification time of a file is the end of its
-attempt. An index next to the directory has the owner of each file, and how long its command ran.
+Short outputs are stored in full in the attempt's report. A file's mtime is the time its attempt finished. An index file
+next to the directory records each file's owner and how long its command ran.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
-POINTS_SUFFIX = ".points"  # for the cached points of the curves in an output
+POINTS_SUFFIX = ".points"  # Cache of the metric points parsed from an output.
 
 
 class OutputAuthor(NamedTuple):
-    """The command that has written an output. The defaults are for one that was lost, and may have run for days."""
+    """The owner and runtime of the command that wrote an output.
+
+    The defaults describe a lost attempt, which may have run for days.
+    """
 
     owner: str = ""  # as in StoredItem
     ran_s: float = math.inf
@@ -35,7 +38,10 @@ UNKNOWN_AUTHOR = OutputAuthor()
 
 
 class OutputRetention:
-    """The files in `directory`. The methods that block run in one thread at a time, the others on the event loop."""
+    """The archived output files in `directory`.
+
+    Blocking methods run in one thread at a time; the others run on the event loop.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -43,25 +49,25 @@ class OutputRetention:
         self._index_path = directory.with_name(f"{directory.name}.index")
         self._authors: dict[str, OutputAuthor] = {}  # by file name
         self._is_saved = True
-        # The disk usage is the difference of these counters. There are two so that each has one writing thread.
-        self._kept_bytes = 0  # the sum of all files that `keep` has added
-        self._removed_bytes = 0  # that sum minus what `items` last found on disk
+        # Disk usage is the difference of these two counters. Splitting it gives each counter a single writer thread.
+        self._kept_bytes = 0  # total size of the files passed to `add`
+        self._removed_bytes = 0  # that total minus what `scan_items` last found on disk
 
     def open(self) -> None:
-        """Read what earlier daemons have kept. Blocks. Raises OSError."""
+        """Load the index written by previous daemons. Blocks. Raises OSError."""
         known = {}
         with contextlib.suppress(OSError, ValueError):
             known = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputAuthor])
         self._authors = {it.name: known.get(it.name, UNKNOWN_AUTHOR) for it in self.items() if it.rank is Rank.RESULT}
 
     def path(self, task_id: bytes, number: int, stream: Stream) -> str:
-        """The path of an output. The file may not exist."""
+        """Return the archive path of an output stream. The file may not exist."""
         return f"{self.directory}/{task_id.hex()}.{number}.{stream}"
 
     def keep(
         self, path: str, task_id: bytes, number: int, stream: Stream, author: OutputAuthor = UNKNOWN_AUTHOR
     ) -> None:
-        """Move a file into the directory. Raises OSError."""
+        """Move an output file into the archive. Raises OSError."""
         os.makedirs(self.directory, 0o700, exist_ok=True)
         os.utime(path)
         size_bytes = os.stat(path).st_blocks * 512
@@ -73,13 +79,13 @@ class OutputRetention:
         self.on_kept()
 
     def is_too_much(self, bytes_max: int) -> bool:
-        """Whether there are too many files, or they take more than `bytes_max`."""
+        """Whether the archive holds too many files or more than `bytes_max` bytes."""
         return len(self._authors) > KEPT_PER_WORKER_MAX or self._kept_bytes - self._removed_bytes > bytes_max
 
     def items(self) -> list[StoredItem]:
-        """List all files as candidates for eviction, and correct the index and the disk usage to match.
+        """List all files as eviction candidates, and reconcile the index and the disk usage with them.
 
-        Cached points of curves rank as a cache, because they can be computed again. Blocks. Raises OSError.
+        Cached metric points rank as cache because they can be recomputed. Blocks. Raises OSError.
         """
         kept_bytes = self._kept_bytes
         known = set(self._authors)
@@ -100,13 +106,13 @@ class OutputRetention:
         return found
 
     def remove(self, names: Iterable[str]) -> None:
-        """Delete these files, each with the cached points of its curves. Blocks. Raises OSError."""
+        """Delete the named files and their cached metric points. Blocks. Raises OSError."""
         for name in names:
             (self.directory / name).unlink(missing_ok=True)
             (self.directory / f"{name}{POINTS_SUFFIX}").unlink(missing_ok=True)
 
     def save(self) -> None:
-        """Write the index if outputs were added since the last write. After an error, the next call retries. Blocks."""
+        """Write the index if outputs were added since the last write. The next call retries a failed write. Blocks."""
         if self._is_saved:
             return
         self._is_saved = True

@@ -1,4 +1,4 @@
-"""Finds, counts and numbers the GPUs of this machine, and checks that tasks can use them (decision 0066).
+"""Discovers and numbers this machine's GPUs, and checks that tasks can use them (decision 0066).
 
-The supervisor does this because it shares its systemd unit with the tasks. The worker's unit hides all devices.
+This runs in the supervisor because it shares its systemd unit with the tasks. The worker's unit hides all devices.
 """

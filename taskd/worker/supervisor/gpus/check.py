@@ -1,4 +1,4 @@
-"""Checks the GPUs as the user of tasks. A helper process does this, because each call of a driver can hang."""
+"""Checks the GPUs as the task user, in a helper process because any driver call can hang."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from taskd.worker.supervisor.users import TaskIdentity
 
 ROOT = Path("/")
 OUTPUT_BYTES_MAX = 1 << 20
-CALLS_PER_CHECK = 3  # A whole check is overdue after the time limits of so many calls of nvidia-smi.
+CALLS_PER_CHECK = 3  # A check is overdue after this many nvidia-smi timeouts.
 
 _decode_report = msgspec.msgpack.Decoder(msg.GpusChecked).decode
 
 
 class GpuChecks:
-    """Answers QueryGpus, and knows which groups the GPUs need."""
+    """Handles QueryGpus, and tracks which Unix groups are needed to access the GPUs."""
 
     def __init__(
         self, children: ChildProcesses, user: TaskIdentity, processes_max: int, send: Callable[[msg.GpusChecked], None]
@@ -39,29 +39,29 @@ class GpuChecks:
         self._user = user
         self._processes_max = processes_max
         self._send = send
-        self._required_groups: set[int] = set()  # by the device files
-        self._groups: set[int] = set()  # the required groups that tasks may get
+        self._required_groups: set[int] = set()  # required by the device files
+        self._groups: set[int] = set()  # the subset that tasks may be given
         self._named_gpus: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
         self._outside_use = OutsideUse(lambda: children.unkillable)
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
     def configure(self, named: tuple[str, ...] | None) -> None:
-        """Set the GPUs that the worker's settings name; None means all that are found.
+        """Set the GPUs that the worker's settings specify. None means all detected GPUs.
 
-        The hardware is scanned at once, because tasks that start before the first check need the GPUs' groups too.
+        The hardware is scanned immediately, because tasks that start before the first check also need the GPU groups.
         """
         self._named_gpus = named
         self._scan()
 
     def with_groups(self, user: TaskIdentity) -> TaskIdentity:
-        """The same user with the groups that the device files need."""
+        """Return `user` with the supplementary groups that the GPU device files require."""
         if not self._groups:
             return user
         return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
 
     def query(self, environment: dict[str, str], time_max_s: float) -> None:
-        """Start a check in a helper process. If the previous check still runs, tell the worker so instead.
+        """Start a check in a helper process, or report to the worker that the previous check is still running.
 
         A helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
         """
@@ -78,7 +78,7 @@ class GpuChecks:
             self._send_unchecked("")
 
     def _scan(self) -> None:
-        """Find the GPUs, unless the settings turn them off, and the groups that their device files require."""
+        """Detect the GPUs, unless the settings disable them, and the groups that their device files require."""
         if self._named_gpus == ():
             self._hardware = GpuHardware("")
         else:
@@ -100,7 +100,7 @@ class GpuChecks:
             if self._hardware.platform == "nvidia":
                 device_files.prepare_nvidia_files(self._hardware)
             self.with_groups(self._user).become(self._processes_max)
-            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The memory of this process is a copy of the supervisor's.
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # This process has a copy of the supervisor's memory.
             smi = NvidiaSmi(environment, time_max_s, is_wsl=self._hardware.platform == "wsl")
             os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named_gpus, self._user.name)))
 
@@ -126,9 +126,12 @@ class GpuChecks:
 def check_gpus(
     root: Path, hardware: GpuHardware, smi: NvidiaSmi, named: tuple[str, ...] | None, user: str
 ) -> msg.GpusChecked:
-    """Open the device files and ask the driver, with the rights of this process. `named` is `Configure.gpus`."""
+    """Open the device files and query the driver with this process's privileges.
+
+    `configured_gpus` is `Configure.gpus`.
+    """
     report = replace(_report_of(hardware), listing=msg.GpuListing())
-    # The files stay open while nvidia-smi runs. Otherwise the driver may start each GPU again for each call.
+    # Keep the files open while nvidia-smi runs, or the driver may reinitialize each GPU for every call.
     with contextlib.ExitStack() as opened:
         errors = device_files.open_files(hardware.control_files, opened)
         card_errors = device_files.open_files(hardware.card_files, opened)
@@ -146,9 +149,9 @@ def _report_of(hardware: GpuHardware) -> msg.GpusChecked:
 
 
 def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:
-    """Add the answer of nvidia-smi to a report, or the reason why there is none.
+    """Add the nvidia-smi listing to a report, or the reason there is none.
 
-    If the driver is broken and no GPU is known, the cards are counted on the PCI bus instead.
+    If the driver is broken and no GPU is known, count the cards on the PCI bus instead.
     """
     try:
         listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in named))
@@ -161,7 +164,7 @@ def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tu
 
 
 def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[str, ...] | None) -> int:
-    """How many device files of single GPUs the task user must be able to open for the check to pass.
+    """Return how many per-GPU device files the task user must be able to open for the check to pass.
 
     This can be fewer than exist, because a container may be allowed to use only some of the machine's GPUs.
     """

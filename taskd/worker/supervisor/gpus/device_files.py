@@ -1,4 +1,4 @@
-"""The device files of GPUs: how they are made, which groups they need, and whether they can be opened."""
+"""Creates GPU device files, finds the groups they require, and checks that they can be opened."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from taskd.util.formats.problem import Problem
 from taskd.worker.supervisor.gpus.hardware import GpuHardware
 
-GPU_GROUPS = ("render", "video")  # Tasks never get another group, because it could open more than GPUs.
+GPU_GROUPS = ("render", "video")  # Tasks never get any other group, because it could grant access to more than GPUs.
 # Each write to this file starts taskd-gpus.service. The directory is the RuntimeDirectory of taskd-tasks.service.
 REQUEST_FILE = Path("/run/taskd-tasks/prepare-gpus")
 PREPARE_S_MAX = 1.5
@@ -26,7 +26,7 @@ _PUBLIC_ACCESS = stat.S_IROTH | stat.S_IWOTH
 
 
 def is_gpu_group(group_id: int) -> bool:
-    """Whether this is one of the GPU_GROUPS. May have to wait for a directory server."""
+    """Whether the group is one of GPU_GROUPS. May block on a directory server."""
     try:
         return group_id != 0 and grp.getgrgid(group_id).gr_name in GPU_GROUPS
     except KeyError:
@@ -34,7 +34,7 @@ def is_gpu_group(group_id: int) -> bool:
 
 
 def required_group_ids(hardware: GpuHardware) -> set[int]:
-    """The groups of the device files that only their group may use."""
+    """Return the group IDs of the device files that are group-accessible but not world-accessible."""
     found = set()
     for path in hardware.files:
         with contextlib.suppress(OSError):
@@ -47,9 +47,9 @@ def required_group_ids(hardware: GpuHardware) -> set[int]:
 
 
 def prepare_nvidia_files(hardware: GpuHardware) -> None:
-    """Make the files that CUDA would make on first use. A failure shows when the files are opened.
+    """Create the device files that CUDA would create on first use. Failures surface when the files are opened.
 
-    CUDA runs the set-user-ID program nvidia-modprobe for this, which has no effect in a task with `no_new_privs`.
+    CUDA relies on the setuid program nvidia-modprobe for this, which has no effect in a task with `no_new_privs`.
     """
     if _are_prepared(hardware):
         return
@@ -79,13 +79,13 @@ def _ask_unit_to_prepare(hardware: GpuHardware) -> None:
 
 
 def _run_nvidia_modprobe(*arguments: str) -> None:
-    # This process may be root, so it searches its own PATH, and not the one that the worker has sent.
+    # This process may be root, so search its PATH rather than the one sent by the worker.
     command = ["nvidia-modprobe", *arguments]
     subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
 
 
 def open_files(paths: tuple[Path, ...], opened: contextlib.ExitStack) -> list[OSError]:
-    """Open device files as a program would, until `opened` is closed. Returns the errors. Can hang in the driver."""
+    """Open device files as a program would, until `stack` is closed, and return the errors. Can hang in the driver."""
     errors = []
     for path in paths:
         try:
@@ -96,7 +96,7 @@ def open_files(paths: tuple[Path, ...], opened: contextlib.ExitStack) -> list[OS
 
 
 def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
-    """The problem for a device file that the user of tasks cannot open."""
+    """Build the problem for a device file that the task user cannot open."""
     path = error.filename
     if error.errno == errno.EACCES:
         advice = _access_advice(path, user)
@@ -112,7 +112,7 @@ def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
 
 
 def _access_advice(path: str, user: str) -> str:
-    """The command that gives a user access to a device file: join the file's group, or else change that group."""
+    """Return advice for granting a user access to a device file: join its group, or else change its group."""
     with contextlib.suppress(OSError):
         group = os.stat(path).st_gid
         if is_gpu_group(group) and group not in os.getgroups():

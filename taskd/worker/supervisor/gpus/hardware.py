@@ -1,4 +1,4 @@
-"""The GPUs that the kernel lists, and their device files. Nothing here waits for a GPU, so it cannot hang."""
+"""Detects the GPUs that the kernel lists, and their device files. Never waits for a GPU, so it cannot hang."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec import Struct
 from taskd.util.system.small_files import read_or_empty
 from taskd.worker.supervisor.messages import GpuPlatform
 
-AMD_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
+AMD_BYTES_MIN = 3 << 30  # A GPU with less dedicated memory is assumed to be the integrated GPU of an AMD CPU.
 _AMD_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
 _AMD_RENDER_MINOR = re.compile(r"^drm_render_minor (\d+)$", re.MULTILINE)
 _RENDER_FILES = "dev/dri/renderD*"
@@ -20,13 +20,13 @@ _PCI_CLASS_DISPLAY = "0x03"
 
 
 class GpuHardware(Struct, frozen=True):
-    """The GPUs of one machine. If it has those of several makers, NVIDIA's count."""
+    """The GPUs of one machine. If it has GPUs from several vendors, NVIDIA's take precedence."""
 
     platform: GpuPlatform
-    numbers: tuple[str, ...] = ()  # as CUDA or ROCm counts. In WSL, only nvidia-smi knows them.
-    control_files: tuple[Path, ...] = ()  # Each program opens all of these.
-    card_files: tuple[Path, ...] = ()  # one for each GPU
-    optional_files: tuple[Path, ...] = ()  # Some programs open these.
+    numbers: tuple[str, ...] = ()  # as numbered by CUDA or ROCm. In WSL, only nvidia-smi can list them.
+    control_files: tuple[Path, ...] = ()  # opened by every GPU program
+    card_files: tuple[Path, ...] = ()  # one per GPU
+    optional_files: tuple[Path, ...] = ()  # opened by some programs
     card_ids: dict[str, str] = {}  # see GpusChecked
 
     @property
@@ -35,18 +35,21 @@ class GpuHardware(Struct, frozen=True):
 
 
 def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
-    """Read /proc, /sys and /dev below `root`. `are_gpus_named`: the settings say that this machine has GPUs."""
-    # A Jetson comes first, because it loads the usual driver too, for its display only.
+    """Detect GPUs from /proc, /sys and /dev under `root`.
+
+    `are_gpus_configured` means that the settings declare GPUs on this machine.
+    """
+    # Check for a Jetson first, because it also loads the standard driver, for its display only.
     for detect in (_detect_jetson, _detect_nvidia, _detect_amd, _detect_wsl):
         if found := detect(root):
             return found
-    if are_gpus_named:  # They may be Intel's, or a part of the processor.
+    if are_gpus_named:  # They may be Intel or integrated GPUs.
         return GpuHardware("", optional_files=_existing(root, "dev/kfd", _RENDER_FILES))
     return GpuHardware("")
 
 
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
-    """The numbers that NVIDIA's cards would have if their driver were loaded."""
+    """Return the numbers that the NVIDIA cards on the PCI bus would have if their driver were loaded."""
     devices = _existing(root, "sys/bus/pci/devices/*")
     of_nvidia = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
     cards = [device for device in of_nvidia if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
@@ -66,14 +69,14 @@ def _detect_nvidia(root: Path) -> GpuHardware | None:
     if not numbers:
         return None
     cards = {root / f"dev/nvidia{number}" for number in numbers}
-    cards.update(_existing(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the numbers of the host.
+    cards.update(_existing(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the host's numbers.
     return GpuHardware("nvidia", numbers, (root / "dev/nvidiactl", root / "dev/nvidia-uvm"), tuple(sorted(cards)))
 
 
 def _detect_amd(root: Path) -> GpuHardware | None:
-    """AMD's GPUs, numbered as ROCm numbers them. None if there are none with enough memory for computing."""
+    """Detect AMD GPUs, numbered as in ROCm. Return None if none has enough memory for compute work."""
     nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
-    # Nodes without a GPU id are processors.
+    # Nodes without a GPU ID are CPUs.
     gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
     card_files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
@@ -85,7 +88,7 @@ def _detect_amd(root: Path) -> GpuHardware | None:
     cards = []
     card_ids = {}
     for number, node in enumerate(gpus):
-        # The driver derives this id from the card's slot.
+        # The driver derives this ID from the card's slot.
         card_ids[str(number)] = f"AMD-{read_or_empty(node / 'gpu_id')}"
         memory = _AMD_MEMORY.search(read_or_empty(node / "mem_banks/0/properties"))
         if memory is not None and int(memory[1]) >= AMD_BYTES_MIN:
@@ -113,9 +116,9 @@ def _numbers(count: int) -> tuple[str, ...]:
 
 
 def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
-    """The paths below `root` that match these glob patterns."""
+    """Return the paths under `root` that match the glob patterns."""
     found: list[Path] = []
     for pattern in patterns:
-        with contextlib.suppress(OSError):  # A driver can be unloaded at any moment.
+        with contextlib.suppress(OSError):  # A driver can be unloaded at any time.
             found += sorted(root.glob(pattern))
     return tuple(found)

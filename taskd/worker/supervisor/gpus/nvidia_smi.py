@@ -1,6 +1,6 @@
-"""Runs nvidia-smi, and tells a broken driver from one that only lacks an answer.
+"""Runs nvidia-smi, and distinguishes a broken driver from an inconclusive query.
 
-The exit statuses are those of nvidia-smi(1), and the error texts those of the library NVML.
+Exit statuses are those of nvidia-smi(1), and error strings are those of NVML.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from taskd.worker.supervisor.messages import FoundGpu, GpuListing, GpuProcess
 PROGRAM = "nvidia-smi"
 WSL_DIRECTORY = "/usr/lib/wsl/lib"  # WSL adds it to the PATH of shells, but not to that of services.
 GPU_QUERY = "--query-gpu=index,uuid,memory.total,memory.used,utilization.gpu,name"
-# A query of its own, because drivers before 450 reject it.
+# A separate query, because drivers before 450 reject it.
 MODE_QUERY = "--query-gpu=uuid,mig.mode.current,compute_mode"
 PROCESS_QUERY = "--query-compute-apps=gpu_uuid,pid,used_memory,process_name"
 CSV = "--format=csv,noheader,nounits"
@@ -38,7 +38,7 @@ _LOAD_DRIVER = (
     "load the driver with `sudo modprobe nvidia`, or install it again. "
     "If that machine is not meant to offer GPUs, set [worker] gpus = []"
 )
-# The words by which the driver reports a fault, whatever the exit status is, and the remedy for each.
+# Strings that indicate a driver fault regardless of the exit status, and the remedy for each.
 _REMEDIES = {
     "version mismatch": "the driver was upgraded while the old one was loaded: restart that machine",
     "GPU requires reset": "when nothing uses the GPU, type `sudo nvidia-smi --gpu-reset`, or restart that machine",
@@ -58,7 +58,7 @@ class NoListing(Exception):
 
 
 class _SmiOutput(NamedTuple):
-    status: int  # negative: the signal that has ended the program
+    status: int  # if negative, the signal that killed the program
     text: str
 
 
@@ -68,7 +68,7 @@ class _GpuModes(NamedTuple):
 
 
 class NvidiaSmi:
-    """The program as tasks find it in their `environment`. Each call is killed after `time_max_s`."""
+    """Runs the nvidia-smi found in the tasks' `environment`. Each call is killed after `time_max_s`."""
 
     def __init__(self, environment: dict[str, str], time_max_s: float, *, is_wsl: bool) -> None:
         self._path = shutil.which(PROGRAM, path=f"{environment.get('PATH', os.defpath)}:{WSL_DIRECTORY}")
@@ -77,11 +77,11 @@ class NvidiaSmi:
         self._is_wsl = is_wsl
 
     def list_gpus(self, *, with_mig_instances: bool) -> GpuListing:
-        """The GPUs with all their compute processes. Empty if the program is not installed. Raises NoListing."""
+        """List the GPUs and their compute processes. Empty if nvidia-smi is not installed. Raises GpuListingError."""
         if self._path is None:
             return GpuListing()
         status, text = self._run(GPU_QUERY, CSV)
-        if self._is_wsl:  # There, some drivers print this error in each field that they do not support.
+        if self._is_wsl:  # In WSL, some drivers print this error in every unsupported field.
             text = text.replace("[Unknown Error]", "[N/A]")
         if status < 0 or status in _UNSUPPORTED_STATUSES:
             raise NoListing(f"fails with status {status}: {_quoted(text)}")
@@ -100,9 +100,9 @@ class NvidiaSmi:
         )
 
     def _optional_query(self, query: str) -> str:
-        """The output of a query that some drivers do not support. Raises NoListing if it fails for another reason.
+        """Run a query that some drivers do not support. Raises GpuListingError if it fails for any other reason.
 
-        The output is not searched for the driver's error messages, because users choose the names of their processes.
+        The output is not searched for driver error messages, because users control the names of their processes.
         """
         status, text = self._run(query, CSV)
         if status not in (*_SUCCESS_STATUSES, *_UNSUPPORTED_STATUSES):
@@ -110,17 +110,14 @@ class NvidiaSmi:
         return text
 
     def _mig_instances(self) -> tuple[str, ...] | None:
-        """The UUIDs of the Multi-Instance GPU partitions.
-
-        None means unknown: nvidia-smi has listed no device at all.
-        """
+        """Return the UUIDs of the Multi-Instance GPU partitions, or None (unknown) if no device is listed at all."""
         uuids: list[str] = re.findall(r"\(UUID: (\S+)\)", self._run("-L").text)
         if not uuids:
             return None
         return tuple(uuid for uuid in uuids if uuid.startswith("MIG-"))
 
     def _run(self, *arguments: str) -> _SmiOutput:
-        """Run nvidia-smi, and return its status and output. Raises NoListing if it cannot start or takes too long."""
+        """Run nvidia-smi and return its status and output. Raises GpuListingError if it cannot start or times out."""
         assert self._path is not None
         with open(linux.memfd_create("output"), "rb") as output:
             try:
@@ -146,7 +143,7 @@ class NvidiaSmi:
 
 
 def _fault(status: int, text: str) -> Problem | None:
-    """The problem, if this answer says that the driver or one of its GPUs is broken."""
+    """Return a problem if nvidia-smi's status or output shows that the driver or a GPU is broken."""
     lines = [line for line in text.splitlines() if not line.upper().startswith("WARNING")]
     for words, remedy in _REMEDIES.items():
         for line in lines:
@@ -170,7 +167,7 @@ def _parse_gpu(row: list[str], modes_by_uuid: dict[str, _GpuModes], process_rows
     for gpu_uuid, pid, used_mib, command in process_rows:
         if gpu_uuid == uuid and pid != "[Not Supported]":
             processes.append(GpuProcess(_number(pid), _program_name(command), _number(used_mib)))
-    if _number(memory_used_mib) is None:  # A Jetson measures nothing, and prints a row of [N/A] in place of a list.
+    if _number(memory_used_mib) is None:  # A Jetson reports no usage, and prints a row of [N/A] instead of a list.
         processes = [process for process in processes if process.pid is not None]
     return FoundGpu(
         index=index,
@@ -186,19 +183,19 @@ def _parse_gpu(row: list[str], modes_by_uuid: dict[str, _GpuModes], process_rows
 
 
 def _program_name(command: str) -> str:
-    """The name without its directory and arguments, which are private. Empty if it is unknown."""
+    """Return a command's program name, without its directory and arguments, which are private. Empty if unknown."""
     name = os.path.basename(_known(command).partition(" ")[0])
     return "".join(character for character in name[:PROGRAM_CHARS_MAX] if character.isprintable())
 
 
 def _rows(text: str, count: int) -> list[list[str]]:
-    """The fields of each line that has `count` of them. The last field is a name, which can contain commas."""
+    """Split the lines that have `field_count` fields. The last field is a name, which can contain commas."""
     rows = ([field.strip() for field in line.split(",", count - 1)] for line in text.split("\n"))
     return [row for row in rows if len(row) == count]
 
 
 def _known(field: str) -> str:
-    """The field, or nothing if the driver does not know the value: "[N/A]", "[Not Supported]" and others."""
+    """Return the field, or "" for a placeholder such as "[N/A]" or "[Not Supported]"."""
     return "" if field.startswith("[") else field
 
 

@@ -1,6 +1,6 @@
-"""Which processes occupy a GPU from outside taskd.
+"""Identifies processes outside taskd that occupy a GPU.
 
-The supervisor decides this itself, because /proc may hide the processes of other users from its helper.
+The supervisor does this itself, because /proc may hide other users' processes from its helper.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.messages import FoundGpu, GpuProcess, GpusChecked
 
 IDLE_MIB_MAX = 256  # Terminals and editors hold up to about 100 MiB. The context of a CUDA program usually takes more.
-# Display servers, and NVIDIA's own server for shared GPUs. They never end, and can hold more than IDLE_MIB_MAX.
+# Display servers and NVIDIA's GPU sharing server. They never exit, and can hold more than IDLE_MIB_MAX.
 IGNORED_PROGRAMS = (
     "X",
     "Xorg",
@@ -33,17 +33,17 @@ _HOST_PID_NAMESPACE = "pid:[4026531836]"  # PROC_PID_INIT_INO in the kernel
 
 
 class OutsideUse:
-    """Judges the processes of one report after the other."""
+    """Filters successive GPU reports down to external processes."""
 
     def __init__(self, unkillable: Callable[[], list[int]]) -> None:
-        """`unkillable` returns the processes that are left of tasks which have ended."""
+        """`unkillable` returns the PIDs of unkillable processes left over from finished tasks."""
         self._unkillable = unkillable
-        self._dead_pids: set[int] = set()  # The last report listed these, although they had ended.
+        self._dead_pids: set[int] = set()  # listed in the last report although they had exited
 
     def filtered(self, report: GpusChecked) -> GpusChecked:
-        """The same report, with only the processes that occupy a GPU from outside taskd.
+        """Return `report` with only the processes that occupy a GPU from outside taskd.
 
-        This also remembers which listed processes have ended. If the next report still lists them, they count too.
+        Also records which listed processes have exited. If the next report still lists them, they count as occupants.
         """
         if report.listing is None:
             return report
@@ -60,25 +60,25 @@ class OutsideUse:
     def _occupies(self, gpu: FoundGpu, process: GpuProcess) -> bool:
         """Whether a process makes its GPU unavailable to tasks.
 
-        Display servers and running tasks do not, nor do small processes on a GPU that admits several processes.
-        Unkillable leftovers of ended tasks do.
+        Display servers, running tasks, and small processes on a GPU that allows sharing do not. Unkillable leftovers of
+        finished tasks do.
         """
         is_small = process.memory_mib is not None and process.memory_mib <= IDLE_MIB_MAX
         leaves_room = is_small and gpu.compute_mode != "Exclusive_Process"
         if leaves_room or process.program in IGNORED_PROGRAMS:
             return False
-        if process.pid is None or process.pid in self._dead_pids:  # The memory of a dead process can stay taken.
+        if process.pid is None or process.pid in self._dead_pids:  # A dead process's memory can stay allocated.
             return True
         if any(process.pid == left or process_tree.is_descendant(process.pid, left) for left in self._unkillable()):
             return True
-        # Check existence last, so that a task that ends at this moment does not count as an outside process.
+        # Check existence last, so that a task that is exiting right now does not count as external.
         return not process_tree.is_descendant(process.pid, os.getpid()) and _exists(process.pid)
 
 
 def sees_all_processes() -> bool:
-    """Whether this process is in the host's PID namespace, so that the process ids from the driver are valid here.
+    """Whether this process is in the host's PID namespace, so that the driver's PIDs are valid here.
 
-    In a container, the driver lists even the worker's own tasks with ids that do not exist there.
+    In a container, the driver lists even the worker's tasks under PIDs that do not exist there.
     """
     try:
         return os.readlink("/proc/self/ns/pid") == _HOST_PID_NAMESPACE

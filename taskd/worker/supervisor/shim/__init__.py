@@ -1,1 +1,1 @@
-"""The code that runs in a shim, as the user of the task. The rest of `supervisor` may run as root."""
+"""Code that runs in a shim, as the task's user. The rest of `supervisor` may run as root."""

@@ -1,4 +1,4 @@
-"""What a shim knows about Apptainer, so that a task works inside a container as it does outside.
+"""Apptainer support in the shim, so that a task behaves the same inside a container as outside.
 
 See docs/decisions/0117-staged-sigterm.md.
 """
@@ -11,7 +11,7 @@ from pathlib import PurePath
 
 from taskd.worker.supervisor import process_tree
 
-# Children of the runtime that serve the files of the image.
+# Children of the runtime that serve the image's files.
 IMAGE_SERVERS = frozenset({"squashfuse", "squashfuse_ll", "fuse-overlayfs", "fuse2fs", "gocryptfs"})
 _RUNTIME_NAMES = frozenset({"starter", "starter-suid", "appinit"})
 _RUNTIME_TITLES = (b"Apptainer runtime parent", b"appinit")
@@ -19,22 +19,22 @@ _RUNTIME_TITLES = (b"Apptainer runtime parent", b"appinit")
 
 @cache
 def variables(shim_directory: str, home: str) -> Mapping[str, str]:
-    """The variables that show the task's files and its home in each container that it starts."""
-    top = PurePath(shim_directory).parents[1]  # The supervisor's directory, with all private directories and the cache.
+    """Return the environment variables that expose the task's files and home in any container it starts."""
+    top = PurePath(shim_directory).parents[1]  # Contains all scratch directories and the cache.
     quoted = str(top).replace('"', '""')  # The value is a line of CSV.
     found = {"APPTAINER_MOUNT": f'type=bind,"src={quoted}","dst={quoted}"'}
     if PurePath(home).is_relative_to(top):
-        found["APPTAINER_HOME"] = home  # Apptainer ignores HOME, and the account of such a user has the home `/`.
+        found["APPTAINER_HOME"] = home  # Apptainer ignores HOME, and such a user's account has `/` as its home.
     return found
 
 
 def runs_container() -> bool:
-    """Whether a container runs below this process."""
+    """Whether any descendant of this process is a container runtime."""
     return any(map(is_runtime, process_tree.descendants()))
 
 
 def is_runtime(pid: int) -> bool:
-    """Whether a process starts the first process of a container, and removes the container when that process ends."""
+    """Whether a process is an Apptainer runtime, which starts a container and removes it when the container exits."""
     if process_tree.name_of(pid) not in _RUNTIME_NAMES:
         return False
     return process_tree.command_line_of(pid).startswith(_RUNTIME_TITLES)

@@ -1,14 +1,13 @@
-"""A shim: the process that manages one attempt at a time, from creating its directory to sending its report.
+"""The shim: a process that manages one attempt at a time, from creating its directory to sending its report.
 
-The supervisor forks it, and it becomes the user of the task. It is a child sub-reaper, so all processes of the attempt
-stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
+The supervisor forks it, and it switches to the task's user. It is a child subreaper, so its descendants are exactly the
+attempt's processes. It may block: if a file system hangs, only this attempt waits.
 
-A shim imports nothing after the fork, because its user may not be allowed to read our files.
+A shim imports nothing after the fork, because its user may not be allowed to read taskd's files.
 
-*Leftovers* are the processes that remain after the command has exited. *Known files* are those that the user already
-has, because they were sent or returned; all others are *left files*. A *guest* runs in the directory of an earlier
-attempt, for `taskd exec`. The *copier* uploads copies of the directory of a task with `resume`, from which a later
-attempt can continue.
+Known files are those that the user already has, because they were sent or returned; all others are leftover files. An
+exec session runs in an earlier attempt's directory. The snapshotter uploads snapshots of a `resume` task's directory,
+from which a later attempt can continue.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment, memory_full
 from taskd.worker.supervisor.workdirs import remove_contents
 
-RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is kept.
+RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is retained.
 
 
 def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
-    """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
+    """Run assignments sequentially until the connection closes or one leaves files or processes behind."""
     while (received := supervisor.next_assignment()) is not None:
         assignment, files = received
         if assignment.start.is_reader:
@@ -65,7 +64,7 @@ def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, co
 
 
 class ShimAttempt:
-    """One attempt of a command, or one process for handlers or functions. `run` lists the steps."""
+    """One attempt of a command, or one handler or function process. See `run` for the steps."""
 
     def __init__(
         self,
@@ -83,7 +82,7 @@ class ShimAttempt:
         warnings = AttemptWarnings()
         spawner = ProcessSpawner(config, oom)
 
-        # The event loop, and the parts that it drives during all phases.
+        # The event loop and the components that it drives in every phase.
         ending = AttemptEnding(
             time.monotonic(), config.start.timeout_s, config.start.grace_s, config.start.term_delay_s
         )
@@ -120,7 +119,7 @@ class ShimAttempt:
         self._retention = retention
 
     def run(self) -> shim_msg.AssignmentEnded:
-        """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
+        """Run the attempt to completion. An exception in any step aborts the attempt and is included in its report."""
         lacks_room = False
         try:
             stdin = self._setup.prepare()
@@ -151,14 +150,14 @@ class ShimAttempt:
         return self._retention.keep_or_discard(ended, has_resumed=self._snapshots.has_begun, lacks_room=lacks_room)
 
     def _wait_for_command(self) -> None:
-        """Wait until the command exits. Unless that happens at once, save the list of known files meanwhile."""
+        """Wait for the command to exit. Unless it exits almost immediately, save the list of known files meanwhile."""
         self._loop.wait_while(lambda: self.processes.status is None, time.monotonic() + RECORD_AFTER_S)
         if self.processes.status is None:
             self._retention.record_known_files()
         self._loop.wait_while(lambda: self.processes.status is None)
 
     def _wait_for_leftovers(self) -> None:
-        """Give the leftovers a moment to exit, and warn about those that are about to be killed."""
+        """Wait briefly for leftover processes to exit, and warn about those that are about to be killed."""
         until = self._ending.leftovers_end_at(time.monotonic())
         self._loop.wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
         if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
@@ -168,7 +167,7 @@ class ShimAttempt:
             )
 
     def _kill_leftovers(self) -> None:
-        """Kill the leftovers, and copy the rest of the output. The attempt fails if a process survives."""
+        """Kill leftover processes and drain the output. The attempt fails if a process survives."""
         self._terminator.kill_all(self.processes)
         if self.processes.are_alive:
             self._terminator.fail(
@@ -177,7 +176,7 @@ class ShimAttempt:
         self._output.copy_rest()
 
     def _report_full_disk(self) -> None:
-        """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
+        """Attribute a failure to a full disk if there is one, because many programs exit silently on write errors."""
         has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
         if has_failed_by_itself and (why := self._setup.why_no_space()):
             self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
@@ -193,7 +192,7 @@ class ShimAttempt:
             self._delivery.send_results(self._build_report(self.processes.status))
 
     def _warn_of_private_directory(self) -> None:
-        """Warn if the command should have run in its submitter's directory, but ran in a private one.
+        """Warn if the command should have run in its submitter's directory but ran in a scratch directory.
 
         A command that runs as another user gets no warning, because it never starts in the submitter's directory.
         """
@@ -217,12 +216,12 @@ class ShimAttempt:
         self._output.close()
 
     def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
-        """The outcome and the report of the attempt so far. `status` is an exit code or a negative signal number."""
+        """Build the attempt's outcome and report so far. `status` is an exit code or a negated signal number."""
         result = b""
         peak_bytes = self._memory.peak_bytes()
         error = self._ending.error
         if error is not None and error.type == MEMORY_FULL:
-            error = memory_full(peak_bytes)  # The size of the killed process is only known after its end.
+            error = memory_full(peak_bytes)  # The size of the killed process is known only after it exits.
         if self._config.start.is_command and self.processes.status is not None:
             result, own_error = self._config.directory.read_result(has_failed=status != 0)
             error = error or own_error

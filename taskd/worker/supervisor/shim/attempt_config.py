@@ -1,4 +1,4 @@
-"""The inputs of an attempt that all parts of a shim share."""
+"""The attempt configuration shared by all components of a shim."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NO_FILES = FileTransfer(socket="", key="")
 
 
 class AttemptConfig:
-    """What the supervisor has specified for one attempt. It never changes."""
+    """The supervisor's immutable configuration for one attempt."""
 
     def __init__(
         self, assignment: shim_msg.Assign, directory: AttemptDirectory, environment: ProcessEnvironment
@@ -30,7 +30,7 @@ class AttemptConfig:
         return self.start.limits.memory_bytes if self.start.limits is not None else None
 
     def worker_variables(self) -> dict[str, str]:
-        """What the task gets from its worker. Its own variables, and those of its environment, replace these."""
+        """Return the worker's environment variables. Those of the task and of its environment override them."""
         variables = {**self.environment.variables, "TMPDIR": self.directory.tmp}
         if self.transfer.project is not None and not self.command_line.software:
             variables |= WITHOUT_USER_PACKAGES

@@ -1,4 +1,4 @@
-"""What an attempt writes for its user: output streams, metrics and warnings."""
+"""An attempt's user-visible output: streams, metrics and warnings."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
-STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
-CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
+STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the descriptors of StartProcess.
+CALL_OUTPUT_BYTES_MAX = 1 << 20  # Per stream, for a process that is not a command. The worker reads only the tail.
 
 
 class AttemptOutput:
@@ -30,7 +30,7 @@ class AttemptOutput:
         self._terminator = terminator
         self.streams: list[OutputCopier] = []
         self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
-        self._lock = threading.RLock()  # for `streams` and `_tails`, which the thread of the copier reads
+        self._lock = threading.RLock()  # guards `streams` and `_tails`, which the snapshot thread reads
         self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
 
     @property
@@ -38,12 +38,12 @@ class AttemptOutput:
         return self._tails.metrics
 
     def open_pipes(self, wait_for_space: Callable[[], bool]) -> None:
-        """Raises OSError. For `wait_for_space`, see OutputCopier."""
+        """Create the output pipes. Raises OSError. For `wait_for_space`, see OutputCopier."""
         for position in self._piped_positions:
             self.streams.append(self._open_pipe(position, wait_for_space))
 
     def files_for_command(self) -> list[int]:
-        """The descriptors that the first process inherits, from stdout on."""
+        """Return the descriptors that the first process inherits, starting with stdout."""
         pipes = {
             position: output.write_end for position, output in zip(self._piped_positions, self.streams, strict=True)
         }
@@ -51,7 +51,7 @@ class AttemptOutput:
 
     def copy(self, readable: Sequence[OutputCopier]) -> None:
         for output in readable:
-            # The other pipes carry a handler's answers. What the call has printed must reach the worker before them.
+            # The other pipes carry a handler's replies. A call's output must reach the worker before its reply does.
             if output in self.streams[len(STANDARD_STREAMS) :]:
                 for printed in self.streams[: len(STANDARD_STREAMS)]:
                     self._write(printed.copy_rest)
@@ -62,7 +62,7 @@ class AttemptOutput:
             self._write(output.copy_rest)
 
     def write_notice(self, text: str) -> None:
-        """Add a line of our own to the command's stderr."""
+        """Append a taskd message to the command's stderr."""
         self._write(lambda: self.streams[1].write(f"taskd: {text}\n".encode()))
 
     def read_metrics(self, *, has_ended: bool) -> bool:
@@ -71,9 +71,9 @@ class AttemptOutput:
             return self._tails.read(has_ended=has_ended)
 
     def encode_for_snapshot(self) -> bytes:
-        """Encode the metrics and the end of stdout and stderr, which are stored with each copy of the directory.
+        """Encode the metrics and the tails of stdout and stderr, which are stored with each snapshot.
 
-        The copier's thread calls this too.
+        Also called from the snapshot thread.
         """
         with self._lock:
             streams = []
@@ -87,16 +87,16 @@ class AttemptOutput:
             output.close()
 
     def _open_pipe(self, position: int, wait_for_space: Callable[[], bool]) -> OutputCopier:
-        """Create the pipe whose content is copied to the worker's open file at `position`.
+        """Create the pipe whose content is copied to the worker's descriptor at `position`.
 
-        A command's output is also scanned for metrics. With `resume`, its end is remembered for the copies.
+        A command's output is also scanned for metrics. With `resume`, its tail is buffered for snapshots.
         """
         if self._config.start.is_command:
             kept_bytes = self._config.environment.settings.output_bytes_max
             tail = self._tails.streams[position]
             copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
             return OutputCopier(self._descriptors.passed[position], kept_bytes, wait_for_space, tail.add, copied_bytes)
-        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: answers to the worker
+        bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: a reply pipe
         return OutputCopier(self._descriptors.passed[position], bytes_max, wait_for_space)
 
     def _write(self, write: Callable[[], object]) -> None:
@@ -109,12 +109,12 @@ class AttemptOutput:
 
 
 class AttemptWarnings:
-    """The warnings in the report of an attempt, limited in number and length."""
+    """The warnings in an attempt's report, limited in number and length."""
 
     def __init__(self) -> None:
         self.texts: list[str] = []
 
     def add(self, text: str) -> None:
-        # Make room for the newest warning, because the last warnings are summaries.
+        # When full, replace the last warning with the newest, because the final warnings are summaries.
         self.texts[WARNINGS_MAX - 1 :] = []
         self.texts.append(encodable(text[:WARNING_CHARS_MAX]))

@@ -50,7 +50,7 @@ class AttemptSetup:
         self.activation_variables: dict[str, str] = {}  # the variables that activate the project's environment
 
     def prepare(self) -> int:
-        """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
+        """Create the directories and pipes, stage the input files, and return the descriptor for stdin."""
         try:
             os.umask(0o077)
             self._make_directories()
@@ -87,7 +87,7 @@ class AttemptSetup:
         return stdin
 
     def why_no_space(self) -> str:
-        """Which disk of this command is full. Empty if none is."""
+        """Return a message if the disk of the command's directory or output is full, otherwise ""."""
         for place, name in (
             (self._config.directory.work, "its private directory"),
             (self._descriptors.passed[0], "its output"),
@@ -100,7 +100,7 @@ class AttemptSetup:
     def _make_directories(self) -> None:
         """Create the attempt's directories, and check that its cached directories are accessible. Raises NotStarted.
 
-        An error counts as a fault of the machine, because the supervisor has chosen all these paths.
+        Any failure is a machine error, because the supervisor chose all of these paths.
         """
         try:
             self._config.directory.make()
@@ -111,8 +111,10 @@ class AttemptSetup:
             raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS) from None
 
     def _require_space(self) -> None:
-        """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
-        then fail."""
+        """Raise NotStarted if the disk is full.
+
+        Empty files can often still be created, so the command would otherwise start and then fail.
+        """
         if why := self.why_no_space():
             raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
 
@@ -138,7 +140,7 @@ class AttemptSetup:
             self._staging.copy_input(inputs_fd, file)
 
     def _set_up_from_cache(self) -> None:
-        """Provide the task's data and environment from the worker's cache, and then close the archives of the data."""
+        """Set up the task's data and environment from the worker's cache, then close the data archives."""
         setup = TaskSetup(
             self._host,
             self._config.assignment,

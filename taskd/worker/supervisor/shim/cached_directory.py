@@ -1,7 +1,7 @@
-"""One directory of the worker's cache (cache.py), as a shim fills it.
+"""Locks and fills a directory in the worker's cache (cache.py), from the shim.
 
-A directory is filled in its final place, because virtual environments cannot be moved. The shim holds a lock meanwhile,
-and writes a marker last. So a directory without a marker was interrupted, and the next shim fills it again.
+A directory is filled in place, because virtual environments cannot be moved. The shim holds a lock meanwhile and writes
+a completion marker last. A directory without the marker was interrupted, and the next shim fills it again.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from taskd.util.system import linux
 from taskd.util.system.private_files import sync_directory
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 
-MARKER = "complete"  # This file has the bytes of the directory, which are 0 for data, and its inodes.
+MARKER = "complete"  # Contains the directory's size in bytes (0 for data) and its inode count.
 _FILLING = "filling-"
 _MARKER_BYTES_MAX = 40
 
 
 def recorded_usage(path: str) -> DiskUsage | None:
-    """The size of a complete directory; None if it is not complete."""
+    """Return the recorded size of a complete directory, or None if it is incomplete."""
     words = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
     are_numbers = all(word.isdigit() for word in words)
     if not words or not are_numbers:
@@ -35,7 +35,7 @@ def recorded_usage(path: str) -> DiskUsage | None:
 
 @contextlib.contextmanager
 def locked(path: str, wait: Callable[[], None]) -> Iterator[None]:
-    """Hold the lock of a directory. `wait` is called while another shim has the lock. Raises OSError."""
+    """Hold a directory's lock, calling `wait` repeatedly while another shim has it. Raises OSError."""
     while (descriptor := try_lock(path)) is None:
         wait()
     try:
@@ -45,7 +45,7 @@ def locked(path: str, wait: Callable[[], None]) -> Iterator[None]:
 
 
 def try_lock(directory: str) -> int | None:
-    """The descriptor that holds the lock of a directory; None if another shim has the lock. Raises OSError."""
+    """Lock a directory and return the lock's descriptor, or None if another shim has it. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -57,10 +57,10 @@ def try_lock(directory: str) -> int | None:
 
 @contextlib.contextmanager
 def filling(path: str) -> Iterator[None]:
-    """Mark a directory as being filled, while a tool writes to it without syncing. Raises OSError.
+    """Mark a directory as being filled while a tool writes to it without syncing. Raises OSError.
 
-    After a power cut, such files may be empty. So a locked marker file is synced to the disk before the block, and
-    removed only once the new files are synced too. `abandoned_marks` finds the markers that a crash has left.
+    After a power loss, such files may be empty. A locked marker file is therefore synced to disk before the block, and
+    removed only once the new files are synced too. `abandoned_markers` finds the markers left by a crash.
     """
     descriptor, temporary = tempfile.mkstemp(dir=path)
     try:
@@ -83,7 +83,7 @@ def distrust(path: str) -> None:
 
 
 def abandoned_marks(path: str) -> list[str]:
-    """The marks of `filling` that no shim holds. If there are any, the content of the directory cannot be trusted."""
+    """Return the `filling` markers that no shim holds. If there are any, the directory cannot be trusted."""
     found = []
     for mark in glob.glob(f"{glob.escape(path)}/{_FILLING}*"):
         with contextlib.suppress(OSError), open(mark, "rb") as file:
@@ -94,20 +94,20 @@ def abandoned_marks(path: str) -> list[str]:
 
 
 def measure(path: str) -> DiskUsage:
-    """The size of a directory's content. Raises OSError."""
+    """Return the disk usage of a directory's contents. Raises OSError."""
     sizes = [_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names]
     return DiskUsage(sum(sizes), len(sizes))
 
 
 def mark_complete(path: str, usage: DiskUsage) -> None:
-    """Write the marker, after the content has reached the disk. Raises OSError."""
+    """Sync the directory's contents to disk, then write the completion marker. Raises OSError."""
     with open(f"{path}/{MARKER}", "w", encoding="utf-8") as marker:
         linux.sync_file_system(marker.fileno())
         marker.write(f"{usage.size_bytes} {usage.inodes}")
 
 
 def _share_of(path: str) -> int:
-    """The size of a file, divided among its hard links. Environments share their files with uv's downloads."""
+    """Return a file's size divided by its hard link count. Environments share their files with uv's downloads."""
     try:
         status = os.lstat(path)
     except FileNotFoundError:  # Another build uses the same downloads.

@@ -1,8 +1,8 @@
-"""The data in one directory of the worker's cache, as a shim checks and makes it.
+"""Verifies and, if necessary, rebuilds the data in a cache directory, from the shim.
 
-A cleaner of old files or a task may change the content at any time. So a record beside it has checksums of names,
-sizes, modes and times. Content that differs is made again, in a new directory: running tasks hold a shared lock on
-their copy, and keep it. See docs/decisions/0048-content-addressed-tar-archives.md.
+A task or a cleaner of old files may modify the data at any time, so a record next to it holds checksums of names,
+sizes, modes and mtimes. Data that differs is rebuilt in a new directory; running tasks hold a shared lock on their copy
+and keep using it. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from taskd.worker.supervisor.shim import cached_directory
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 from taskd.worker.supervisor.workdirs import remove_contents
 
-RECORD = "record"  # The modification time of this file is the time of the last check.
+RECORD = "record"  # Its mtime is the time of the last verification.
 CHECK_S = 60.0
-QUICK_NAMES_MAX = 1000  # So few names take some milliseconds, and are checked for each attempt.
+QUICK_NAMES_MAX = 1000  # This many names take only milliseconds, so they are verified for every attempt.
 _COPY_PREFIX = "files"
 _RECORD_BYTES_MAX = 1000
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class Copy(NamedTuple):
-    """One copy of the data, inside its cached directory. No shim removes it until the descriptor `lock` is closed."""
+    """One copy of the data in its cache directory. No shim removes it until the `lock` descriptor is closed."""
 
     path: str
     lock: int
 
 
 class Description(Struct, frozen=True):
-    """What is in a copy. Each checksum is a sum, so the order of the names does not count."""
+    """The entry count and metadata checksums of a directory tree. Checksums are sums, so order does not matter."""
 
     names: int
     files_checksum: int
@@ -55,12 +55,12 @@ class _Record(Struct, frozen=True):
 
 
 def checksum_of(name: str, status: os.stat_result) -> int:
-    """A checksum of a file's name, mode, size and modification time. The content is not read."""
+    """Return a checksum of a file's name, mode, size and mtime. The content is not read."""
     return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
 
 
 def describe(copy: str) -> Description:
-    """Count and checksum everything below a directory, without following links. Raises OSError."""
+    """Count and checksum everything under a directory, without following symlinks. Raises OSError."""
     names = 0
     files_checksum = 0
     others_checksum = 0
@@ -76,7 +76,7 @@ def describe(copy: str) -> Description:
                     if dir_entry.is_file(follow_symlinks=False):
                         files_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
                     elif dir_entry.is_dir(follow_symlinks=False):
-                        # The size and time of a directory also change with a file that was added and removed again.
+                        # Ignore a directory's size and mtime, which change even if a file is added and then removed.
                         others_checksum += zlib.crc32(name_bytes(name))
                         prefixes.append(f"{name}/")
                     else:
@@ -87,7 +87,7 @@ def describe(copy: str) -> Description:
 
 
 def open_if_recent(cached_path: str) -> Copy | None:
-    """Lock and return the newest copy if it was checked within CHECK_S. None if not, or if it is missing or changed.
+    """Lock and return the newest copy if it was verified within VERIFY_INTERVAL_S and is intact, otherwise None.
 
     This is the fast path, and needs no lock on `cached_path`.
     """
@@ -99,11 +99,11 @@ def open_if_recent(cached_path: str) -> Copy | None:
 
 
 def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
-    """Lock and return an intact copy of the data, making a new one if necessary. The caller has locked `cached_path`.
+    """Lock and return an intact copy of the data, creating one if necessary. The caller must lock `cached_path`.
 
-    `make` fills an empty directory, and describes it. Raises OSError, and what `make` raises.
+    `populate` fills an empty directory and returns its fingerprint. Raises OSError and anything that `populate` raises.
     """
-    if copy := open_if_recent(cached_path):  # Another shim has done the work meanwhile.
+    if copy := open_if_recent(cached_path):  # Another shim did the work in the meantime.
         return copy
     if copy := _open(cached_path, checks_any_size=True):
         with contextlib.suppress(OSError):  # The next attempt checks again.
@@ -119,24 +119,24 @@ def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
         record = _Record(os.path.basename(path), make(path))
         with open(f"{cached_path}/{RECORD}", "wb") as file:
             file.write(msgspec.json.encode(record))
-        # The supervisor knows the bytes of data from its parts.
+        # The supervisor gets the size of data from its parts.
         cached_directory.mark_complete(cached_path, DiskUsage(0, record.description.names))
     except Exception:
-        _remove_unused_copies(cached_path)  # Otherwise a disk that this copy has filled would stay full.
+        _remove_unused_copies(cached_path)  # Otherwise a disk that this copy filled would stay full.
         raise
     return Copy(path, _lock(path, fcntl.LOCK_SH))
 
 
 def newest_copy(cached_path: str) -> str:
-    """The path of the copy in a complete cached directory, neither checked nor locked. Empty if there is none."""
+    """Return the path of the newest copy in a complete cache directory, unverified and unlocked, or "" if none."""
     record = _read_record(cached_path)
     return "" if record is None else f"{cached_path}/{record.directory}"
 
 
 def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
-    """Lock and return the newest copy. None if there is none, or if it differs from its record.
+    """Lock and return the newest copy, or None if there is none or it differs from its record.
 
-    A large copy is compared with its record only with `checks_any_size`, or if it has been emptied.
+    A large copy is verified only if `always_verify` is set or the copy has been emptied.
     """
     record = _read_record(cached_path)
     if record is None:
@@ -166,7 +166,7 @@ def _read_record(cached_path: str) -> _Record | None:
 
 
 def _lock(directory: str, kind: int) -> int:
-    """Returns the descriptor that holds the lock. Raises OSError, also if another shim has a lock that conflicts."""
+    """Lock a directory without blocking and return the descriptor. Raises OSError, including on a lock conflict."""
     descriptor = os.open(directory, _OPEN_DIRECTORY)
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)

@@ -1,4 +1,4 @@
-"""Starts the first process of a task, in a shim, as a shell would start it."""
+"""Starts a task's first process from the shim, the way a shell would."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from taskd.util.system import programs
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, error_type
 from taskd.worker.supervisor.messages import CommandLine
 
-# A shim reserves these descriptors for the files that a process inherits, so that its own files get other numbers.
+# Reserved for the files that a process inherits, so that the shim's own files get other numbers.
 INHERITED_DESCRIPTORS = range(3, 9)
 SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures
 
@@ -28,24 +28,24 @@ class NotStarted(Exception):
         super().__init__(message)
         self.error = error_info(kind, message)
         self.status = status
-        self.lacks_room = lacks_room  # True: the disk became full during the setup.
+        self.lacks_room = lacks_room  # The disk filled up during setup.
 
 
 def require_software(line: CommandLine) -> None:
-    """Raises NotStarted if the task's environment is gone. PATH would silently lead to the system's programs."""
+    """Raise NotStarted if the task's environment is gone, since PATH would silently fall back to system programs."""
     if line.software and not os.access(f"{line.software}/bin", os.X_OK):
         message = f"its software is not available: {line.software}/bin does not exist, or its user cannot enter it"
         raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
 
 
 def require_program(line: CommandLine, environment: dict[str, str]) -> str:
-    """The file that a shell would try to run in the current directory. Raises NotStarted."""
+    """Return the file that a shell would try to run from the current directory. Raises NotStarted."""
     if not line.argv or not line.argv[0]:
         raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
     path = environment.get("PATH", os.defpath)
     program = programs.find_program(line.argv[0], path)
     if program is None:
-        # Everybody who may read the task sees this message.
+        # Anyone who can view the task sees this message.
         message = programs.why_not_found(line.argv[0], "a secret" if line.has_secret_path else path)
         raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS)
     if os.path.isabs(line.argv[0]):
@@ -62,13 +62,13 @@ def require_program(line: CommandLine, environment: dict[str, str]) -> str:
 def start_process(
     line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None, program: str = ""
 ) -> int:
-    """Start a process in the current directory and in a new process group, and return its id. Raises NotStarted.
+    """Start a process in the current directory and a new process group, and return its PID. Raises NotStarted.
 
     Args:
-        environment: All its variables.
-        files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller. If descriptor 1 is a
-            terminal, the process gets a new session with that terminal.
-        cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
+        environment: Its complete environment.
+        files: Its descriptors 0, 1, 2 and so on; the caller still owns them. If descriptor 1 is a terminal, the process
+            gets a new session with that terminal.
+        cgroup: An open `cgroup.procs` of the cgroup that the process joins before exec.
         program: The result of `require_program`, if the caller already has it.
     """
     program = program or require_program(line, environment)
@@ -82,21 +82,21 @@ def start_process(
             return _spawn(programs.SHELL, (programs.SHELL, program, *line.argv[1:]), environment, files, cgroup)
     except OSError as error:
         message = programs.why_not_started(error, program, shown=name if line.has_secret_path else program)
-        # The task cannot choose the disk of the files that it has sent.
+        # A task cannot choose the disk that its sent files are placed on.
         is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
         kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)
         raise NotStarted(kind, message, programs.status_of(error)) from None
-    except ValueError as error:  # A NUL character, or "=" in the name of a variable.
+    except ValueError as error:  # A NUL character, or "=" in a variable name.
         raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
 
 
 def _spawn(
     program: str, argv: Sequence[str], environment: dict[str, str], files: Sequence[int], cgroup: int | None
 ) -> int:
-    """Start a program with `files` as its descriptors 0, 1, 2 and so on, and return its process id.
+    """Start a program with `files` as its descriptors 0, 1, 2 and so on, and return its PID.
 
-    Popen cannot renumber descriptors above 2. So these are first duplicated to the numbers that the shim reserves,
-    which point to /dev/null again afterwards.
+    Popen cannot renumber descriptors above 2, so those are first duplicated onto the shim's reserved descriptors, which
+    are reset to /dev/null afterward.
     """
     stdin, stdout, stderr, *others = files
     inherited = INHERITED_DESCRIPTORS[: len(others)]
@@ -126,9 +126,9 @@ def _spawn(
 
 @contextmanager
 def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Iterator[Callable[[], None] | None]:
-    """Gives Popen the function that joins the control group and takes the terminal. Raises NotStarted if it fails."""
+    """Yield a `preexec_fn` that joins the cgroup and acquires the terminal. Raises NotStarted if it fails."""
     if cgroup is None and not has_terminal:
-        yield None  # Then Popen can use vfork, which is much quicker.
+        yield None  # Lets Popen use vfork, which is much faster.
         return
 
     def prepare() -> None:
@@ -141,7 +141,7 @@ def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Iterator[Callable
         if has_terminal:
             fcntl.ioctl(1, termios.TIOCSCTTY, 0)
 
-    with mmap.mmap(-1, 1) as join_errno:  # Shared with the child, because Popen drops the exception of the function.
+    with mmap.mmap(-1, 1) as join_errno:  # Shared with the child, because Popen discards preexec_fn's exception.
         try:
             yield prepare
         except subprocess.SubprocessError:
@@ -149,10 +149,10 @@ def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Iterator[Callable
 
 
 def _before_exec_error(join_errno: int) -> NotStarted:
-    """The error for a child that could not join its control group or, if `join_errno` is 0, take its terminal."""
+    """Build the error for a child that could not join its cgroup or, if `join_errno` is 0, acquire its terminal."""
     if not join_errno:
         return NotStarted("NoTerminal", "the command cannot take control of its terminal", SETUP_FAILED_STATUS)
     message = f"the command cannot join its control group: {os.strerror(join_errno)}"
-    if join_errno == errno.EACCES:  # Older kernels check the user who writes, not the one who has opened the file.
+    if join_errno == errno.EACCES:  # Older kernels check the writer's permissions rather than the opener's.
         message += ". This needs Linux 5.16, or a current long-term kernel"
     return NotStarted("NoControlGroup", message, SETUP_FAILED_STATUS)

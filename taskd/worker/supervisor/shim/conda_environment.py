@@ -1,4 +1,4 @@
-"""Builds and activates the conda environment of an attempt with micromamba, in its shim."""
+"""Builds and activates an attempt's conda environment with micromamba, from the shim."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from taskd.worker.supervisor.shim_messages import SetupStep
 
 ANACONDA_ORG = "https://conda.anaconda.org"
 DEFAULTS = "https://repo.anaconda.com/pkgs"
-# Scripts of packages may print, and may replace the arguments.
+# Package scripts may print output and may overwrite the positional arguments.
 _ACTIVATE = 'env -0; printf "\\0"; script=$("$0" shell activate -s posix -p "$1") || exit; eval "$script" >&2; env -0'
 _OF_THE_SHELL = ("_", "PWD", "OLDPWD", "PS1")
 # Programs write their caches there.
@@ -29,7 +29,7 @@ _UNCHECKED = ("/__pycache__", "/var/cache", "/.cache")
 
 
 class Mirrors(Struct):
-    """The settings of conda by which a machine gets its packages from other servers."""
+    """The conda settings that redirect a machine's package downloads to other servers."""
 
     channel_alias: str = ANACONDA_ORG
     custom_channels: dict[str, str] | None = None
@@ -37,7 +37,7 @@ class Mirrors(Struct):
     default_channels: list[str] | None = None
 
     def url_for(self, url: str) -> str:
-        """Where this machine gets a package. conda itself does not apply these settings to the URLs in a list."""
+        """Rewrite a package URL for this machine's mirrors. conda does not do this for URLs in an explicit list."""
         channel, subdir, file = url.rsplit("/", 2)
         is_public = channel.startswith(f"{ANACONDA_ORG}/")
         name = channel.removeprefix(f"{ANACONDA_ORG}/") if is_public else channel.rpartition("/")[2]
@@ -53,10 +53,10 @@ class Mirrors(Struct):
 
 
 class CondaPrefix:
-    """One environment in `place`. Methods raise OSError, NotStarted, and what the shim raises.
+    """One conda environment in `directory`. Methods raise OSError, NotStarted, and anything the shim raises.
 
     Args:
-        package_list: The directory with the files of environment_archive.py.
+        package_list: The directory containing the files described in environment_archive.py.
     """
 
     def __init__(self, installer: Installer, place: str, package_list: str) -> None:
@@ -66,7 +66,7 @@ class CondaPrefix:
         self._package_list = package_list
 
     def make(self, step: SetupStep) -> None:
-        """Install the packages, and the user's own additions to the activation."""
+        """Install the packages and the user's custom activation scripts and variables."""
         shutil.copyfile(f"{self._package_list}/{environment_archive.MICROMAMBA}", self._program)
         os.chmod(self._program, 0o700)
         try:
@@ -80,7 +80,7 @@ class CondaPrefix:
         urls = (mirrors.url_for(it) if "://" in it else f"file://{self._package_list}/{it}" for it in listed.packages)
         explicit = Path(self._installer.scratch, "conda.txt")
         explicit.write_text("\n".join(["@EXPLICIT", *urls, ""]), "utf-8")
-        # Environments have hard links to the cache, so a task can change it. The checks compare each file's checksum.
+        # Environments hard-link to the cache, so a task can corrupt it. These options verify each file's checksum.
         checks = ["--safety-checks", "enabled", "--extra-safety-checks"]
         create = [self._program, "create", "--yes", "--no-pyc", *checks, "--prefix", self.path, "--file", str(explicit)]
         self._installer.create_with_conda(step, create)
@@ -97,7 +97,7 @@ class CondaPrefix:
             (scripts / name).write_text(relocated(script), "utf-8")
 
     def activate(self, step: SetupStep) -> dict[str, str]:
-        """The variables that `conda activate` sets or changes."""
+        """Return the variables that `conda activate` sets or changes."""
         output = self._installer.output_of(
             step, [shutil.which("bash") or SHELL, "-c", _ACTIVATE, self._program, self.path]
         )
@@ -107,7 +107,7 @@ class CondaPrefix:
         return {name: value for name, value in after.items() - before.items() if name not in _OF_THE_SHELL}
 
     def checksum(self, left_out: Collection[str]) -> int:
-        """A number that changes with the name, size, mode or time of any file, except those with these paths."""
+        """Return a checksum of the name, size, mode and mtime of every file except `excluded_paths`."""
         total = os.stat(self._program).st_mtime_ns
         directories = [self.path]
         while directories:

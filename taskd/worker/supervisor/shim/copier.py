@@ -1,11 +1,11 @@
-"""Decides when the directory of a command with `resume` is copied. files/copies/capture.py makes the copies.
+"""Decides when to snapshot the directory of a `resume` command. files/copies/capture.py takes the snapshots.
 
-This is the only second thread of a shim. The first one has to keep reading the command's output, or the command would
-wait for each upload. All times are monotonic.
+This is the shim's only background thread. The main thread must keep reading the command's output, or the command would
+block during each upload. All times are monotonic.
 
-The thread regularly samples the directory's *activity*: how many files are open for writing or have just changed. A
-moment is *quiet* if the activity is low for this program, which is then probably not in the middle of a save. Copies
-and TERM wait for such a moment.
+The thread regularly samples the directory's activity: how many files are open for writing or were just modified. The
+program is quiet when its activity is lower than usual, so it is probably not in the middle of a save. Snapshots and
+SIGTERM both wait for that.
 """
 
 from __future__ import annotations
@@ -35,25 +35,27 @@ from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim.pause import Pauses
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 
-COPY_S = 60.0  # The shortest time between two copies, and before the first.
+COPY_S = 60.0  # Minimum time between snapshots, and before the first.
 RETRY_S = 10.0
-QUIET_WAIT_S = 300.0  # The longest that a copy waits for a quiet moment.
-OVERDUE_S = 900.0  # A copy that has been due for this long is a problem.
-ROOM_WAIT_S = 45.0  # An attempt that has not succeeded waits this long for space in the store.
+QUIET_WAIT_S = 300.0  # How long a snapshot waits for the program to be quiet.
+OVERDUE_S = 900.0  # A snapshot that is this late is reported as a problem.
+ROOM_WAIT_S = 45.0  # How long an unsuccessful attempt waits for space in the file store.
 LOOK_S = 0.25
-# The shares of the program's time that samples and copies may cost. Pauses and our own CPU time both count.
-# The rest of a twentieth is for the file process of the worker, which passes the copies on.
+# The fractions of the program's time that samples and snapshots may cost, counting both pauses and our CPU time. The
+# rest of the 5% budget is for the worker's file server, which forwards the snapshots.
 LOOK_SHARE = 0.005
 COPY_SHARE = 0.033
 
 
 class Copier:
-    """The copies of one attempt. Make it when the files are in place, before the command starts. Raises OSError.
+    """Takes the snapshots of one attempt.
+
+    Create it after the files are staged and before the command starts. The constructor raises OSError.
 
     Args:
-        index: What is known of the directory.
+        index: The known state of the directory.
         installed: See DirectoryCapture.
-        read_output: Returns the msgpack of a CopiedOutput. Both threads call it.
+        read_output: Returns a msgpack-encoded CopiedOutput. Called from both threads.
     """
 
     def __init__(
@@ -81,21 +83,21 @@ class Copier:
         self._all_samples_cpu_s = 0.0
         self._started_at = time.monotonic()
         self._copied_at = self._started_at
-        # A program can repeat its own last minute, but not a repair by hand.
+        # A program can redo its last minute, but not a manual repair.
         self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else COPY_S)
-        self._why_delayed = ""  # why the last try has failed, or why the next one has to wait
+        self._why_delayed = ""  # why the last snapshot failed, or why the next one must wait
         self._is_sending = False
-        self._largest_part_text = ""  # the largest part of the directory, in words
-        self._upload: CopyUpload | None = None  # while a copy is being made
+        self._largest_part_text = ""  # describes the largest part of the directory
+        self._upload: CopyUpload | None = None  # set while a snapshot is in progress
         self._quiet_wait_window: tuple[float, float] | None = (
-            None  # from when until when a stop waits for a quiet moment
+            None  # (start, deadline) of a stop's wait for the program to be quiet
         )
         self._may_begin = threading.Event()  # Until the command has started, a pause would miss its first process.
-        self._is_ending = threading.Event()  # The thread makes no more copies.
+        self._is_ending = threading.Event()  # Once set, the thread takes no more snapshots.
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    # -- For the first thread ------------------------------------------------------------------------------------------
+    # -- Main thread ---------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the thread, which waits for `on_command_started`. Raises OSError if the user has too many processes."""
@@ -108,9 +110,9 @@ class Copier:
         self._may_begin.set()
 
     def check(self) -> None:
-        """End a pause that lasts too long, and abort a copy whose spool file leaves too little free disk space.
+        """End an overlong pause, and abort a snapshot whose spool file leaves too little free disk space.
 
-        The main thread calls this once a second, because the copying thread may be blocked on a disk or the network.
+        The main thread calls this once a second, because the snapshot thread may be blocked on a disk or the network.
         """
         self.pauses.end_if_overdue()
         with contextlib.suppress(OSError):
@@ -118,7 +120,7 @@ class Copier:
                 self._abort_upload(SpoolFull("the disk of the worker is nearly full"))
 
     def problem(self) -> str:
-        """Why the next copy is long overdue; empty if it is not."""
+        """Return why the next snapshot is long overdue, or "" if it is not."""
         if time.monotonic() < self._copied_at + COPY_S + OVERDUE_S:
             return ""
         reason = self._why_delayed or ("the upload is slow" if self._is_sending else "reading its files is slow")
@@ -126,9 +128,9 @@ class Copier:
         return f"its directory could not be copied for over {duration}{self._largest_part_text}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
-        """Stop making copies, and return whether the quiet moment for TERM has come. Call this repeatedly.
+        """Stop taking snapshots, and return whether the program is quiet enough for SIGTERM. Call this repeatedly.
 
-        The first call tells the thread to watch for such a moment, for at most `wait_s`. The thread then exits.
+        The first call tells the thread to wait at most `wait_s` for the program to be quiet, and then exit.
         """
         if self._quiet_wait_window is None:
             self._quiet_wait_window = time.monotonic(), time.monotonic() + wait_s
@@ -136,18 +138,18 @@ class Copier:
         return not self._thread.is_alive()
 
     def close(self) -> None:
-        """Let the thread end soon. From now on, the program is not paused."""
+        """Tell the thread to exit soon. The program will not be paused again."""
         self._is_closed.set()
         self._end_copies()
 
     def join(self) -> None:
-        """Close, and wait for the end of the thread."""
+        """Close, and wait for the thread to exit."""
         while self._thread.is_alive():
             self.close()
             self._thread.join(LOOK_S)
 
     def copy_last(self, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
-        """After `join`, when no process is left: copy the final state. Raises OSError, TaskdError."""
+        """Snapshot the final state. Call after `join`, once no process is left. Raises OSError or TaskdError."""
         ended_at = time.monotonic()
         store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), on_progress, wait)
         try:
@@ -158,15 +160,15 @@ class Copier:
             self._chunks.drop_spool()
 
     def result_id(self, *, is_success: bool) -> CopyId:
-        """The id under which the attempt's results are uploaded.
+        """Return the ID under which the attempt's results are uploaded.
 
-        If the id names the task's chain of retries, the results may take the room of the task's copies in the store.
-        Only a success may do that, because it needs the copies no more.
+        If the ID includes the task's retry chain, the results may reclaim the space of the task's snapshots in the
+        store. Only a successful attempt may do that, because it no longer needs the snapshots.
         """
         return self._id if is_success else self._id._replace(chain="")
 
     def _end_copies(self) -> None:
-        """Tell the thread to make no more copies, and abort its current pause and upload."""
+        """Tell the thread to take no more snapshots, and abort its current pause and upload."""
         self._is_ending.set()
         self._may_begin.set()
         self.pauses.forbid()
@@ -177,17 +179,17 @@ class Copier:
         if (upload := self._upload) is not None:
             upload.abort(error)
 
-    # -- The thread ----------------------------------------------------------------------------------------------------
+    # -- Snapshot thread -----------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Make copies until the attempt ends, spaced so that they cost at most COPY_SHARE of the program's time."""
+        """Take snapshots until the attempt stops, spaced to cost at most SNAPSHOT_SHARE of the program's time."""
         self._may_begin.wait()
         due_at = self._first_due_at
         while self._sample_until(due_at):
             began_at = time.monotonic()
             cost_before_s = self._cost_s()
             is_copied = self._try_copy()
-            # The first copy reads everything, such as a downloaded data set. That does not delay the second one.
+            # The first snapshot reads everything, such as a downloaded data set. That should not delay the second.
             is_first = is_copied and self.newest is not None and self.newest.number == 1
             cost_s = self.pauses.total_s if is_first else self._cost_s() - cost_before_s
             affordable_at = began_at + cost_s / COPY_SHARE
@@ -198,15 +200,15 @@ class Copier:
             self._wait_for_quiet_stop(*self._quiet_wait_window)
 
     def _cost_s(self) -> float:
-        """The cost of all copies so far: the pauses, plus this thread's CPU time outside pauses and samples."""
+        """Return the cost of all snapshots so far: pauses, plus this thread's CPU time outside pauses and samples."""
         return self.pauses.total_s + time.thread_time() - self.pauses.cpu_s - self._all_samples_cpu_s
 
     def _try_copy(self) -> bool:
-        """Make one copy, and return whether that succeeded. The reason for a failure is kept for `problem`."""
+        """Take one snapshot and return whether it succeeded. Failures are recorded for `overdue_reason`."""
         store = self._upload = CopyUpload(StoreConnection(self._transfer, self._next_id), lambda _: None, _never_wait)
         try:
             self._copy(store)
-        except Exception as error:  # No error here may end the command, or go unnoticed.
+        except Exception as error:  # No error here may stop the command or go unnoticed.
             self._chunks.drop_spool()
             if not self._is_ending.is_set():
                 self._note_obstacle(describe(error))
@@ -220,9 +222,9 @@ class Copier:
         return True
 
     def _copy(self, store: CopyUpload) -> None:
-        """Wait for a quiet moment, capture the directory while the program is paused, and upload the copy.
+        """Wait for the program to be quiet, capture the directory while it is paused, and upload the snapshot.
 
-        Changed files are read ahead of the pause, to keep it short.
+        Changed files are read before the pause to keep it short.
         """
         began_at = time.monotonic()
 
@@ -236,7 +238,7 @@ class Copier:
                 self._capture.read_ahead(store)
                 cost_before_s = self._cost_s()
                 with self.pauses.paused():
-                    # Only now is it certain that no save has begun since the sample.
+                    # Check again while paused, since a save may have started after the sample.
                     if is_quiet(activity_of(self._top, self._inodes_being_written())):
                         taken_at = time.monotonic()
                         self._capture.capture()
@@ -250,7 +252,7 @@ class Copier:
         self._store(store, taken_at, is_final=False)
 
     def _store(self, store: CopyStore, taken_at: float, *, is_final: bool) -> None:
-        """Upload the captured files and the end of the output, and record them as the newest copy."""
+        """Upload the captured files and the output tail, and record them as the newest snapshot."""
         output = self._read_output()
         stored = self._capture.store(store)
         output_name = store.put(len(output), lambda file: file.write(output))
@@ -271,24 +273,21 @@ class Copier:
         return self._id._replace(number=self.newest.number + 1 if self.newest is not None else 1)
 
     def _on_bytes(self, size_bytes: int) -> None:
-        """Count bytes that the capture has read. Raises TaskdError if the pause has ended or the upload was aborted."""
+        """Count bytes read by the capture. Raises TaskdError if the pause expired or the upload was aborted."""
         assert self._upload is not None
         self.pauses.check()
         self._upload.on_bytes(size_bytes)
 
     def _note_obstacle(self, reason: str) -> None:
-        """Remember for `problem` why copies are delayed, and which part of the directory is the largest."""
+        """Record why snapshots are delayed, and the largest part of the directory, for `overdue_reason`."""
         name, size_bytes = self._capture.largest_part()
         self._largest_part_text = f" (its largest part is {name[:60]}, with {format_size(size_bytes)})"
         self._why_delayed = reason
 
-    # -- Quiet moments -------------------------------------------------------------------------------------------------
+    # -- Activity sampling ---------------------------------------------------------------------------------------------
 
     def _sample_until(self, moment: float) -> bool:
-        """Sample the activity until `moment`, to learn what is usual for this program.
-
-        Returns False if the attempt ends.
-        """
+        """Sample the activity until `deadline` to learn the program's baseline. Return False if the attempt stops."""
         while not self._is_ending.wait(min(self._sample_interval_s, max(0.0, moment - time.monotonic()))):
             if time.monotonic() >= moment:
                 return True
@@ -296,7 +295,7 @@ class Copier:
         return False
 
     def _wait_for_quiet_stop(self, began_at: float, until: float) -> None:
-        """Wait for a quiet moment in which to send TERM. More activity is tolerated as `until` approaches."""
+        """Wait for the program to be quiet before SIGTERM. More activity is tolerated as `until` approaches."""
         while not self._is_closed.is_set() and (now := time.monotonic()) < until:
             if self._activity_history.is_quiet(self._sample_activity(), (now - began_at) / (until - began_at)):
                 return
@@ -309,7 +308,7 @@ class Copier:
     def _sample_activity(self) -> int:
         """Measure the directory's activity, add it to the history, and return it.
 
-        An error counts as no activity, because the next copy will report it.
+        An error counts as no activity, because the next snapshot will report it.
         """
         cpu_before_s = time.thread_time()
         activity = 0
@@ -325,9 +324,9 @@ class Copier:
 
 
 def briefly_for_room(wait: Wait) -> Wait:
-    """Wrap `wait`, the pause between tries of an upload, so that it gives up on a full store after ROOM_WAIT_S.
+    """Wrap an upload's retry callback `wait` so that it gives up on a full store after STORE_SPACE_WAIT_S.
 
-    Giving up loses nothing: the worker keeps the files, and the task can continue there.
+    Giving up loses nothing: the worker retains the files, and the task can resume there.
     """
     full_since = math.inf
 
@@ -343,5 +342,5 @@ def briefly_for_room(wait: Wait) -> Wait:
 
 
 def _never_wait(error: TaskdError) -> NoReturn:
-    """A `Wait` that lets an upload fail at its first error instead of trying again."""
+    """A `Wait` that fails an upload on its first error instead of retrying."""
     raise error

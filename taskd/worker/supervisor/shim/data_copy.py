@@ -1,7 +1,7 @@
-"""Makes one copy of a data set from its parts. This runs in a shim.
+"""Builds a copy of a data set from its parts, in the shim.
 
-A part that another version has already unpacked is not read: its files get hard links. For that, each directory of the
-cache has a listing of each of its parts. See docs/decisions/0048-content-addressed-tar-archives.md.
+A part that another version has already unpacked is hard-linked rather than read. To allow this, each cache directory
+stores a listing of each of its parts. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class _Listing(Struct, frozen=True):
-    """What one part has put into a copy."""
+    """The files, directories and links that one part contributed to a copy."""
 
     files: list[bytes]
     files_checksum: int
@@ -35,7 +35,7 @@ class _Listing(Struct, frozen=True):
 
 
 class CopyMaker:
-    """Makes a copy for one directory of the cache. `parts` are the open archives, by name."""
+    """Builds the data copy for one cache directory. `parts` maps archive names to descriptors."""
 
     def __init__(self, cached_path: str, parts: Mapping[str, int], staging: Staging) -> None:
         self._cached_path = cached_path
@@ -43,12 +43,12 @@ class CopyMaker:
         self._staging = staging
 
     def make(self, copy: str, others: Mapping[str, str]) -> Description:
-        """Fill an empty directory. `others` has the directories of other versions, by the names of their parts.
+        """Fill the empty directory `destination`. Raises OSError or TaskdError.
 
-        Raises OSError, TaskdError.
+        `other_versions` maps part names to the cache directories of other versions that contain them.
         """
         if others:
-            # The other version may have been changed, or be removed just now.
+            # The other version may have been modified, or may be removed concurrently.
             with contextlib.suppress(OSError, ValueError, InvalidRequest, ProtocolError):
                 if description := self._fill(copy, others):
                     return description
@@ -58,9 +58,9 @@ class CopyMaker:
         raise FilesDamaged("data in the cache was changed while it was being unpacked")
 
     def _fill(self, copy: str, others: Mapping[str, str]) -> Description | None:
-        """Put all parts into the directory `copy`: link those that `others` has, and unpack the rest.
+        """Hard-link the parts found in `other_versions` into `destination`, and unpack the rest.
 
-        Returns the description of the copy, or None if its files do not match the checksums of the parts.
+        Returns the fingerprint of the copy, or None if its files do not match the parts' checksums.
         """
         self._staging.require_space([archive for part, archive in self._parts.items() if part not in others])
         files_checksum = 0
@@ -75,7 +75,7 @@ class CopyMaker:
         return description if description.files_checksum == files_checksum else None
 
     def _unpack(self, tree: NewTree, archive: int) -> _Listing:
-        """Unpack one part into the tree, and return the listing by which later versions can link its files."""
+        """Unpack one part into the tree, and return the listing that later versions use to link its files."""
         if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
             raise FilesDamaged("data in the cache was changed or removed, and has to be downloaded again")
         files = []
@@ -86,7 +86,7 @@ class CopyMaker:
             files.append(tar.name_bytes(name))
             checksums.append(checksum_of(name, status))
 
-        os.lseek(archive, 0, os.SEEK_SET)  # A first try may have read it.
+        os.lseek(archive, 0, os.SEEK_SET)  # An earlier pass may have read it.
         with self._staging.open_stored(archive) as file:
             for header, content in read_members(file):
                 tree.add(header, content, on_file)
@@ -96,7 +96,7 @@ class CopyMaker:
 
 
 def _link(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
-    """Add one part to the tree by hard links to another version's files, and return the part's listing."""
+    """Add one part to the tree by hard-linking another version's files, and return the part's listing."""
     with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)
     tree.unpack(io.BytesIO(listing.others))

@@ -1,4 +1,4 @@
-"""The processes of one attempt, as their shim sees them: all descendants of the shim."""
+"""Tracks an attempt's processes, which are all the descendants of its shim."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from taskd.worker.supervisor import process_tree
 
 
 class Descendants:
-    """The first process of an attempt, and all processes that it starts. Empty until `add_first` is called."""
+    """An attempt's first process and everything it starts. Empty until `add_first` is called."""
 
     def __init__(self) -> None:
         self.first_pid = 0
-        self.status: int | None = None  # the exit code of the first process, or its negative signal number
-        self.ended_utc = 0.0  # when the first process ended
+        self.status: int | None = None  # the first process's exit code, or negated signal number
+        self.ended_utc = 0.0  # when the first process exited
         self.are_alive = False  # whether any process is left
-        self.cpu_s = 0.0  # the CPU time of all processes that have ended
-        self.resident_peak_bytes = 0  # of the largest process that has ended. 0: unknown
-        self.checked_peak_bytes = 0  # the most that `exceed` has measured
-        self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` has the form above
+        self.cpu_s = 0.0  # total CPU time of the exited processes
+        self.resident_peak_bytes = 0  # of the largest exited process; 0 if unknown
+        self.checked_peak_bytes = 0  # the highest usage measured by `exceeds_memory`
+        self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` is as above
 
     def add_first(self, pid: int) -> None:
         """Record the first process, which has just been started."""
@@ -31,7 +31,7 @@ class Descendants:
         self.are_alive = True
 
     def reap(self) -> None:
-        """Collect the children that have ended, without waiting. Orphans are our children too."""
+        """Reap exited children, including adopted orphans, without blocking."""
         while self.are_alive:
             try:
                 pid, status, usage = os.wait4(-1, os.WNOHANG)
@@ -50,14 +50,16 @@ class Descendants:
                 self.ended_utc = time.time()
 
     def terminate(self) -> None:
-        """Send TERM to all processes, and also CONT, because a stopped process would not handle TERM."""
+        """Send SIGTERM to all processes, followed by SIGCONT because a stopped process would not handle it."""
         pids = process_tree.descendants()
         process_tree.signal_groups(pids, signal.SIGTERM)
         process_tree.signal_groups(pids, signal.SIGCONT)
 
     def kill(self) -> None:
-        """Send KILL to all processes. A process that has just made a new process group can be missed, so repeat the
-        call until no process is alive."""
+        """Send SIGKILL to all processes.
+
+        A process that just created a new process group can be missed, so repeat the call until none is alive.
+        """
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
     def send_signal(self, number: int) -> None:
@@ -65,22 +67,22 @@ class Descendants:
         process_tree.signal_groups(process_tree.descendants(), number)
 
     def names(self) -> list[str]:
-        """The names of the remaining processes."""
+        """Return the names of the remaining processes."""
         return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]
 
     def exceed(self, memory_bytes: int) -> bool:
         """Whether the processes together use more than `memory_bytes`."""
         pids = process_tree.descendants()
         if sum(process_tree.memory_of(pid).own_bytes for pid in pids) <= memory_bytes:
-            return False  # The exact figure takes 10 ms for each GiB, and can only be smaller.
+            return False  # The exact figure takes 10 ms per GiB, and can only be smaller.
         used_bytes = process_tree.used_bytes(pids)
-        if used_bytes > memory_bytes:  # A process that ends during the count shifts its share to the others.
+        if used_bytes > memory_bytes:  # A process that exits mid-count shifts its share to the others.
             used_bytes = min(used_bytes, process_tree.used_bytes(process_tree.descendants()))
         self.checked_peak_bytes = max(self.checked_peak_bytes, used_bytes)
         return used_bytes > memory_bytes
 
     def _add_usage(self, usage: resource.struct_rusage) -> None:
         self.cpu_s += usage.ru_utime + usage.ru_stime
-        # A process inherits the memory peak of its parent. So only a peak above the shim's own belongs to the task.
+        # A process inherits its parent's memory peak, so only a peak above the shim's belongs to the task.
         if usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss:
             self.resident_peak_bytes = max(self.resident_peak_bytes, usage.ru_maxrss * 1024)

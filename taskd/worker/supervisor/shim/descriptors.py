@@ -10,7 +10,7 @@ from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 
 
 class AttemptDescriptors:
-    """Sorts the descriptors of an assignment by purpose, and owns them until `close`."""
+    """Groups an assignment's descriptors by purpose, and owns them until `close`."""
 
     def __init__(self, config: AttemptConfig, files: list[int]) -> None:
         self.cgroup = files[config.start.descriptors] if config.assignment.has_cgroup else None
@@ -18,7 +18,7 @@ class AttemptDescriptors:
         self._open_files = files
         given = files[: config.start.descriptors]  # see StartProcess
         inherited = 2 if config.start.is_command else len(given) - config.start.stored
-        self.passed = given[:inherited]  # what the first process writes to or inherits, from stdout on
+        self.passed = given[:inherited]  # what the first process writes to or inherits, starting with stdout
         self.inputs = given.pop() if config.command_line.has_inputs else None
         self.stored = StoredFiles.of(config.transfer, given[inherited:])
 

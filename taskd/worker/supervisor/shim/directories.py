@@ -1,6 +1,6 @@
-"""The directories that a task expects on its worker: the one in which it starts, its home, and mount points.
+"""Checks the directories that a task expects on its worker: its working directory, its home, and mount points.
 
-The type of an error tells the leader whether the path can be a typing error
+The error type tells the leader whether the path could be a typo
 (docs/decisions/0067-worker-health-and-start-failures.md).
 """
 
@@ -17,11 +17,11 @@ from taskd.worker.supervisor.shim.command import NotStarted
 
 CD_FAILED_STATUS = 1  # as after `cd DIRECTORY && COMMAND`
 NO_HOME = "/nonexistent"  # By convention, the home of an account that is meant to have none.
-_BETWEEN_WORDS = re.compile(r"""[\s"'`=;&|<>()]+""")  # in a line of the shell, or in --option=value
+_BETWEEN_WORDS = re.compile(r"""[\s"'`=;&|<>()]+""")  # in a shell command line, or in --option=value
 
 
 def require_home(home: str) -> None:
-    """Raises NotStarted if the home of the task's user is missing."""
+    """Raise NotStarted if the task user's home directory is missing."""
     if home == NO_HOME:
         return
     try:
@@ -34,24 +34,24 @@ def require_home(home: str) -> None:
 
 
 def require_mounts(argv: Sequence[str]) -> None:
-    """Raises NotStarted if a command names an absolute path that is missing, below a mount point that is not mounted.
+    """Raise NotStarted if the command references a missing absolute path under an unmounted mount point.
 
-    The path is a whole argument, or a word in one.
+    The path can be a whole argument or a shell word within one.
     """
     words = (word for argument in argv for word in (argument, *_BETWEEN_WORDS.split(argument)))
     paths = dict.fromkeys(filter(os.path.isabs, words))
     if not paths or not mounts.missing_mounts():
         return
     for path in paths:
-        # The look at the path comes first, because it makes an automounter mount.
+        # Check the path first, because that triggers automounts.
         if not os.path.exists(path) and _missing_mount(path):
             raise _not_mounted(f"{path} in its command is not available", path)
 
 
 def enter_submit_dir(wanted: SubmitDir) -> bool:
-    """Change to the submitter's directory. Returns False if this machine lacks it, and the task can do without it.
+    """Change to the submitter's directory. Return False if it is unavailable here and the task does not require it.
 
-    Raises NotStarted if the task cannot, or if the directory may appear when a file system is mounted.
+    Raises NotStarted if the task requires it, or if it may appear once a file system is mounted.
     """
     why = _try_to_enter(wanted)
     if why and (wanted.is_required or _missing_mount(wanted.path)):
@@ -60,10 +60,10 @@ def enter_submit_dir(wanted: SubmitDir) -> bool:
 
 
 def enter_cwd(path: str) -> str:
-    """Change to an absolute path that the user has given, and return it as the variable PWD has it.
+    """Change to a user-specified absolute path, and return the value for PWD.
 
-    Raises NotStarted, with an error type that tells a missing mount from a missing directory. Another worker may have
-    either.
+    Raises NotStarted with an error type that distinguishes a missing mount from a missing directory. Another worker may
+    have either.
     """
     try:
         entered = enter_directory(path)
@@ -78,7 +78,7 @@ def enter_cwd(path: str) -> str:
 
 
 def enter_directory(path: str) -> str:
-    """Change to a directory, and return its path as the variable PWD has it. Raises NotStarted."""
+    """Change to a directory and return the value for PWD. Raises NotStarted."""
     try:
         os.chdir(path)
         return os.getcwd() if ".." in path.split("/") else os.path.normpath(path)
@@ -88,7 +88,7 @@ def enter_directory(path: str) -> str:
 
 
 def _try_to_enter(wanted: SubmitDir) -> str:
-    """Change to the submitter's directory, and check that it is the same one. Returns the problem; empty on success."""
+    """Change to the submitter's directory and verify its identity. Return the failure reason, or "" on success."""
     try:
         os.chdir(wanted.path)
         found = os.stat(".")
@@ -96,14 +96,14 @@ def _try_to_enter(wanted: SubmitDir) -> str:
         return str(error.strerror)
     except ValueError as error:
         return str(error)
-    # Any user can make a directory with a chosen inode number, but not with another owner. One owner can have two ids,
-    # because NFS can map users by their names.
+    # Any user can create a directory with a chosen inode number, but not with another owner. One owner can have two
+    # UIDs, because NFS can map users by name.
     is_same = found.st_ino == wanted.inode and (wanted.uid is None or found.st_uid in (wanted.uid, os.geteuid()))
     return "" if is_same else "this machine has another directory of that name"
 
 
 def _missing_mount(path: str) -> str:
-    """The mount point at or above a path that should be mounted but is not. Empty if there is none."""
+    """Return the mount point at or above `path` that should be mounted but is not, or "" if there is none."""
     return mounts.missing_mount(os.path.realpath(path)) if "\0" not in path else ""
 
 

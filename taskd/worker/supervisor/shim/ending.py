@@ -1,9 +1,9 @@
-"""How one attempt ends: which signal is due when, and what the outcome is. This state machine does no I/O.
+"""The I/O-free state machine that decides which signal an attempt gets when, and what its outcome is.
 
     RUNNING -> STOPPING -> TERMINATED -> KILLED
 
-A cancel, a stop or the timeout leads to STOPPING, which lasts only while the program seems to be saving. Each stage can
-go straight to KILLED. The stage no longer changes once the command has exited. All times are monotonic.
+A cancel, a stop or the timeout leads to STOPPING, which lasts only while the program appears to be saving. Any stage
+can go straight to KILLED. The stage no longer changes once the command has exited. All times are monotonic.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, su
 
 
 class Interrupted(Exception):
-    """The attempt has to end before its command has started, or its supervisor is gone."""
+    """The attempt was stopped before its command started, or its supervisor is gone."""
 
 
 class EndingStage(Enum):
-    """How far the end of a command has come."""
+    """How far stopping a command has progressed."""
 
     RUNNING = "running"
     STOPPING = "stopping"
@@ -35,18 +35,19 @@ _SIGNALS = {EndingStage.TERMINATED: signal.SIGTERM, EndingStage.KILLED: signal.S
 
 
 class AttemptEnding:
-    """The shim reports events, and sends the signals that `advance` returns.
+    """Decides when to signal a command. The shim reports events and sends the signals that `advance` returns.
 
     Args:
-        timeout_s: 0 means no limit.
-        grace_s: From TERM to KILL after the timeout. After a cancel or a stop, the worker decides when to kill.
-        term_delay_s: The longest that TERM waits for a quiet moment.
+        timeout_s: The time limit, or 0 for none.
+        grace_s: The delay from SIGTERM to SIGKILL after a timeout. After a cancel or stop, the worker decides when to
+            kill.
+        term_delay_s: How long SIGTERM may wait for the program to finish saving.
     """
 
     def __init__(self, now: float, timeout_s: float, grace_s: float, term_delay_s: float = 0.0) -> None:
         self.stage = EndingStage.RUNNING
         self.error: ErrorInfo | None = None
-        self.must_end_now = False  # True: the grace period is over, or the supervisor is gone.
+        self.must_end_now = False  # The grace period has expired, or the supervisor is gone.
         self._timeout_s = timeout_s or math.inf
         self._grace_s = grace_s
         self._term_delay_s = term_delay_s
@@ -59,12 +60,12 @@ class AttemptEnding:
 
     @property
     def last_signal(self) -> int:
-        """The last signal that was sent to end the command, or 0."""
+        """The last signal sent to stop the command, or 0."""
         return _SIGNALS.get(self.stage, 0)
 
     @property
     def due_at(self) -> float:
-        """When `advance` has to be called at the latest."""
+        """The deadline for the next call to `advance`."""
         return min(self._timeout_at, self._term_at, self._kill_at)
 
     # -- Events --------------------------------------------------------------------------------------------------------
@@ -76,13 +77,13 @@ class AttemptEnding:
         self._timeout_at = now + self._timeout_s
 
     def stop(self, now: float) -> None:
-        """Begin a graceful stop. TERM becomes due at the next quiet moment, or after `term_delay_s` at the latest."""
+        """Start a graceful stop. SIGTERM is due once the program is quiet, or after `term_delay_s` at the latest."""
         if self.stage is EndingStage.RUNNING and not self._has_exited:
             self.stage = EndingStage.STOPPING
             self._term_at = now + self._term_delay_s
 
     def end_now(self) -> None:
-        """The command has to end at once, and nothing is waited for any more."""
+        """Kill the command immediately, and stop waiting for anything."""
         self.must_end_now = True
 
     def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
@@ -91,24 +92,24 @@ class AttemptEnding:
         self._outcome = self._outcome or outcome
 
     def abort(self, error: ErrorInfo, outcome: Outcome) -> None:
-        """Record why the shim cannot go on. Unlike `fail`, this replaces an earlier error and outcome."""
+        """Record why the shim cannot continue. Unlike `fail`, this replaces an earlier error and outcome."""
         self.error = error
         self._outcome = outcome
 
     def on_exit(self) -> None:
-        """The command has exited. Other processes of the attempt may still run."""
+        """Record that the command has exited. The attempt's other processes may still be running."""
         if self._has_exited:
             return
         self._has_exited = True
-        # The supervisor expects the delivery to begin by then, whatever sessions and leftovers do.
+        # The supervisor expects the delivery to start by then, regardless of sessions and leftover processes.
         self._kill_at = min(self._kill_at, self._timeout_at + self._grace_s + LEFTOVERS_S)
         self._timeout_at = math.inf
         self._term_at = math.inf
 
     def advance(self, now: float, *, is_quiet: bool = True) -> int:
-        """The signal to send to the command now, or 0. Each signal is returned at most once.
+        """Return the signal to send to the command now, or 0. Each signal is returned at most once.
 
-        `is_quiet` is false while the program seems to be saving its state, which delays TERM.
+        `is_quiet` is false while the program appears to be saving its state, which delays SIGTERM.
         """
         if now >= self._timeout_at:
             self._timeout_at = math.inf
@@ -136,16 +137,19 @@ class AttemptEnding:
         return self.last_signal
 
     def _begin_grace_of_timeout(self, now: float) -> None:
-        """Mark the attempt as timed out, unless it already has an outcome, and schedule KILL after the grace period."""
+        """Mark the attempt as timed out unless it already has an outcome, and schedule SIGKILL after the grace
+        period.
+        """
         self._outcome = self._outcome or Outcome.TIMEOUT
         self._kill_at = now + self._grace_s
 
     # -- After the exit ------------------------------------------------------------------------------------------------
 
     def leftovers_end_at(self, now: float) -> float:
-        """Until when the remaining processes may run.
+        """Return the deadline for leftover processes to exit.
 
-        After TERM they get the whole grace period, because a shell dies at once while its program saves a checkpoint.
+        After SIGTERM they get the whole grace period, because a shell dies immediately while its program saves a
+        checkpoint.
         """
         if self.stage is EndingStage.KILLED:
             return now
@@ -153,7 +157,7 @@ class AttemptEnding:
         return min(now + wait_s, self._kill_at)
 
     def outcome(self, report: Report) -> Outcome:
-        """The outcome of an attempt with this report."""
+        """Return the attempt's outcome, given its report."""
         if self._outcome is not None:
             return self._outcome
         if report.signal:
@@ -162,5 +166,5 @@ class AttemptEnding:
             return Outcome.EXIT_NONZERO
         if report.error is not None:
             return Outcome.LOST if report.error.type == MACHINE_ERROR else Outcome.EXCEPTION
-        # A command that saves its state on TERM and exits with 0 has not done its work.
+        # A command that saves its state on SIGTERM and exits with 0 has not completed its work.
         return Outcome.PREEMPTED if self.last_signal else Outcome.OK

@@ -1,4 +1,4 @@
-"""The event loop in which all phases of an attempt wait."""
+"""The shim's event loop, which every phase of an attempt uses to wait."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from taskd.worker.supervisor.shim.sessions import Sessions
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
-QUIET_POLL_S = 0.01  # Interval between checks whether the moment for TERM has come.
+QUIET_POLL_S = 0.01  # Polling interval while SIGTERM waits for the program to be quiet.
 USER_SIGNALS_MAX = 100
 
 
 class ShimEventLoop:
-    """Dispatches the supervisor's messages, exits of children, output and timers while a phase waits."""
+    """Dispatches supervisor messages, child exits, output and timers while a phase waits."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class ShimEventLoop:
         self._memory = memory
         self._sessions = sessions
         self._checks = checks
-        # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
+        # `scancel` signals are held until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
         self._processes.on_child_ended = self._on_child_ended
 
@@ -62,13 +62,13 @@ class ShimEventLoop:
             self.handle_events(max(0.0, due_at - now))
 
     def raise_if_ending(self, wait_s: float = 0.0) -> None:
-        """Before the command starts: handle events, and raise Interrupted if the attempt has to end."""
+        """Handle events during setup, and raise Interrupted if the attempt must stop."""
         self.handle_events(wait_s)
         if self._ending.last_signal:
             raise Interrupted
 
     def handle_events(self, timeout_s: float) -> None:
-        """Wait for an event, and do everything that is due."""
+        """Wait up to `timeout_s` for an event, and run everything that is due."""
         readable = self._supervisor.wait(
             timeout_s, self._output.streams, *self._sessions.descriptors(), self._memory.oom_events()
         )
@@ -88,7 +88,7 @@ class ShimEventLoop:
             self._checks.run(now)
 
     def pause_before_retry(self) -> bool:
-        """Pause before a retry. Returns False if the attempt has to end at once."""
+        """Pause before a retry. Return False if the attempt must stop immediately."""
         if not self._ending.must_end_now:
             self._supervisor.wait(RETRY_S)
             self._processes.reap()

@@ -1,10 +1,9 @@
-"""Describes the files that the packages of a virtual environment have installed, so that a change is noticed.
+"""Fingerprints the files installed in a virtual environment, so that modifications are detected.
 
-Each package lists its files in RECORD: see "Recording installed projects" in the Python Packaging User Guide. Further
-files inside a package do not count, because programs write caches there.
+Each package lists its files in RECORD: see "Recording installed projects" in the Python Packaging User Guide. Unlisted
+files inside a package are ignored, because programs write caches there.
 
-An `info` is the path of a package's .dist-info directory. A *local* package was installed from a directory of the
-project.
+A local package is one that was installed from a directory in the project.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from typing import NamedTuple
 from taskd.worker.supervisor.shim.checked_copy import Description, checksum_of
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 
-_TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # patterns of the names that decide what a program finds
+_TOPS = ("pyvenv.cfg", "bin/*", "lib/*/site-packages/*")  # paths that determine what a program can run or import
 _ORIGIN_BYTES_MAX = 1 << 16
 _OF_CONDA = "conda-meta/python-packages"
 _LIST_BYTES_MAX = 1 << 20
@@ -38,10 +37,10 @@ class _ListedFile(NamedTuple):
 
 
 def describe(environment: str, *, without_local: bool) -> Description:
-    """Checksums of the installed files, which change if a file is changed, or a program, module or .pth file is added.
+    """Return a fingerprint that changes if an installed file changes or a program, module or .pth file is added.
 
-    `without_local` leaves out the packages that were installed from a directory. Raises OSError, also if the
-    environment's Python is gone.
+    `exclude_local` ignores packages installed from a directory. Raises OSError, including if the environment's Python
+    is gone.
     """
     os.stat(f"{environment}/bin/python")
     files = list(_listed_files(environment))
@@ -55,33 +54,33 @@ def describe(environment: str, *, without_local: bool) -> Description:
 
 
 def _top_level_path(file: _ListedFile) -> str:
-    """The top-level module or directory in site-packages that contains a file. For a file elsewhere, its own path."""
+    """Return the top-level module or directory in site-packages that contains a file, or its own path if outside."""
     site_packages = os.path.dirname(file.info)
     top = file.path[len(site_packages) + 1 :].partition("/")[0]
     return os.path.normpath(file.path) if top == ".." else f"{site_packages}/{top}"
 
 
 def local_packages(environment: str) -> list[str]:
-    """The names of the packages that were installed from a directory. Raises OSError."""
+    """Return the names of the packages installed from a directory. Raises OSError."""
     return sorted(map(_package_name, _local_infos(environment)))
 
 
 def local_files(environment: str) -> set[str]:
-    """The paths of all files of the local packages. Raises OSError."""
+    """Return the paths of all files of the packages installed from a directory. Raises OSError."""
     files = (file for info in _local_infos(environment) for file in _files_of(info))
     return {os.path.normpath(file.path) for file in files}
 
 
 def _local_infos(environment: str) -> Iterator[str]:
-    """The .dist-info directories of the local packages, which have `dir_info` in their direct_url.json."""
+    """Yield the .dist-info directories of local packages, which have `dir_info` in their direct_url.json."""
     infos = _infos(environment)
     return (info for info in infos if b'"dir_info"' in read_if_possible(f"{info}/direct_url.json", _ORIGIN_BYTES_MAX))
 
 
 def _infos(environment: str) -> Iterator[str]:
-    """The .dist-info directories of the packages that uv has installed.
+    """Yield the .dist-info directories of the packages installed by uv.
 
-    Those of conda are skipped, because their records describe the machine that built them.
+    Conda packages are skipped, because their RECORD files describe the machine that built them.
     """
     built = _conda_info_names(environment)
     for record in glob.glob(f"{glob.escape(environment)}/lib/*/site-packages/*.dist-info/RECORD"):
@@ -91,13 +90,13 @@ def _infos(environment: str) -> Iterator[str]:
 
 
 def record_conda_packages(environment: str) -> None:
-    """Record which Python packages conda has installed, to tell them from those that uv adds later. Raises OSError."""
+    """Record the Python packages installed by conda, to distinguish them from those uv adds. Raises OSError."""
     infos = glob.glob("lib/*/site-packages/*.dist-info", root_dir=environment)
     Path(environment, _OF_CONDA).write_bytes(b"\n".join(os.fsencode(os.path.basename(info)) for info in infos))
 
 
 def _conda_info_names(environment: str) -> set[str]:
-    """The names of the .dist-info directories that `record_conda_packages` has recorded."""
+    """Return the .dist-info directory names saved by `record_conda_packages`."""
     return set(os.fsdecode(read_if_possible(f"{environment}/{_OF_CONDA}", _LIST_BYTES_MAX)).split("\n"))
 
 
@@ -106,18 +105,18 @@ def _package_name(info: str) -> str:
 
 
 def damaged_packages(environment: str) -> list[str]:
-    """The names of the packages with a file that is missing or differs from their RECORD. Raises OSError."""
+    """Return the packages that have a file that is missing or differs from their RECORD. Raises OSError."""
     files = list(_listed_files(environment))
     unpacked_ns = {info: _modified_ns(f"{info}/METADATA") for info in {file.info for file in files}}
-    # Two packages may install the same file, and then one of them lists another content.
+    # Two packages may install the same file, in which case one of them lists different content.
     intact = {file.path for file in files if _is_intact(file, unpacked_ns[file.info])}
     return sorted({_package_name(file.info) for file in files if file.path not in intact})
 
 
 def unrelated_packages(environment: str, modules: Mapping[str, Collection[str]]) -> list[str]:
-    """The installed packages that share only their name with the user's package. Raises OSError.
+    """Return the installed packages that share only their name with the user's package. Raises OSError.
 
-    `modules` has digests of the user's files, by package. A package is unrelated if its RECORD has none of them.
+    `modules` maps package names to digests of the user's files. A package is unrelated if its RECORD has none of them.
     """
     found = []
     for info in _infos(environment):
@@ -133,10 +132,10 @@ def _modified_ns(path: str) -> int:
 
 
 def _is_intact(file: _ListedFile, unpacked_ns: int) -> bool:
-    """Whether a file is readable, and has the size and the digest that its package lists.
+    """Whether a file is readable and has the size and digest that its package lists.
 
-    Environments have hard links to uv's cache, so a task that writes to a file changes the cache too. Such a file is
-    newer than `unpacked_ns`, when its package was unpacked. Only those files are hashed.
+    Environments hard-link to uv's cache, so a task that writes to a file corrupts the cache too. Such a file is newer
+    than `unpacked_ns`, when its package was unpacked, so only those files are hashed.
     """
     if file.status is None or file.size not in ("", str(file.status.st_size)) or not file.status.st_mode & stat.S_IRUSR:
         return False
@@ -153,7 +152,7 @@ def _listed_files(environment: str) -> Iterator[_ListedFile]:
 
 
 def _files_of(info: str) -> Iterator[_ListedFile]:
-    """The files in a package's RECORD, except bytecode, each with its current status on the disk."""
+    """Yield the files in a package's RECORD, except bytecode, each with its current stat result."""
     site_packages = os.path.dirname(info)
     with open(f"{info}/RECORD", encoding="utf-8", errors="surrogateescape", newline="") as file:
         try:

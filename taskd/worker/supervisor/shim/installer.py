@@ -1,7 +1,7 @@
-"""Runs uv and micromamba for one attempt, in its shim, and turns their failures into errors of the attempt.
+"""Runs uv and micromamba for one attempt from its shim, and converts their failures to attempt errors.
 
-uv first tries with what it has downloaded before. Only an attempt that holds the lock of the environments lets
-uv use the network, so attempts that start together download each package once.
+uv is tried offline first. Only the attempt that holds the environments lock lets uv use the network, so attempts that
+start together download each package once.
 """
 
 from __future__ import annotations
@@ -35,52 +35,54 @@ from taskd.worker.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory, read_if_possible
 from taskd.worker.supervisor.shim_messages import SetupStep
 
-_CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55"  # of the Cache Directory Tagging Specification
-TOOL_S_MAX = 2 * 3600.0  # Time limit for all runs of uv in an attempt. The task's own limit does not apply to that.
-FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
+_CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55"  # from the Cache Directory Tagging Specification
+TOOL_S_MAX = 2 * 3600.0  # Time limit for all uv runs in an attempt. The task's time limit does not apply to them.
+FAILURE_KEPT_S = 60.0  # For this long after a failed build, other tasks of the same array fail without rebuilding.
 MESSAGE_BYTES_MAX = 3000  # of uv's output, in an error
 BUILD_BYTES_MAX = 10 << 30  # A build of the project is not expected to fill more of the disk.
-_CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")  # in a home, with logins
+# In the home; may hold credentials.
+_CONDA_SETTINGS = (".condarc", ".mambarc", ".config", ".netrc", ".mamba", ".continuum")
 _EXTRA_INDEX_VARIABLES = ("UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS")
 _CONFIG_BYTES_MAX = 1 << 20
-# uv searches upwards for settings and for a workspace. It stops at a project that has settings, even empty ones.
-# If it were managed, uv would take it for the root of a project that has no pyproject.toml, and skip its uv.toml.
+# uv searches upward for settings and a workspace, and stops at a project that has settings, even empty ones. If this
+# one were managed, uv would treat it as the root of a project without a pyproject.toml, and skip that project's
+# uv.toml.
 _END_OF_SEARCH = '[project]\nname = "taskd-attempt"\nversion = "0"\n[tool.uv]\nmanaged = false\n'
 
 
 class ToolEnd(NamedTuple):
-    """How a program has ended."""
+    """The exit status and CPU time of a tool run."""
 
-    status: int  # its exit code, or its negative signal number
+    status: int  # the exit code, or negated signal number
     cpu_s: float
 
 
 class SetupHost(Protocol):
-    """What the setup needs from its shim. `pause` and `run_tool` raise if the attempt has to end."""
+    """The shim services that setup needs. `pause` and `run_tool` raise if the attempt must stop."""
 
     def report_step(self, step: SetupStep) -> None:
-        """Tell the user what the worker does now."""
+        """Report the current setup step to the user."""
 
     def warn(self, text: str) -> None:
-        """Add a warning to the report of the attempt."""
+        """Add a warning to the attempt's report."""
 
     def pause(self) -> None:
-        """Wait for a moment."""
+        """Wait briefly."""
 
     def close_at_end(self, descriptor: int) -> None:
-        """Keep a descriptor open until the attempt has ended."""
+        """Keep a descriptor open until the attempt finishes."""
 
     def run_tool(
         self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
     ) -> ToolEnd:
-        """Run a program with these descriptors, from 0 on; within the task's limits or outside of them."""
+        """Run a program with `files` as descriptors 0, 1, and so on, under the task's limits if `has_limits`."""
 
 
 class UvPlaces(NamedTuple):
-    """The paths with which uv works."""
+    """The paths that uv uses."""
 
     program: str
-    environments: str  # the directory of the cache with the environments
+    environments: str  # the cache directory that holds the environments
     downloads: str  # the directory with uv's own cache
     attempt: AttemptDirectory
     list_directory: str  # see ProjectSpec
@@ -91,9 +93,9 @@ class _Run(NamedTuple):
     arguments: Sequence[str]
     directory: str
     variables: Mapping[str, str]
-    is_own_code: bool = False  # True: the task's limits hold, and a failure says nothing about other tasks.
-    is_uv: bool = True  # False: `arguments` begin with the program.
-    stdout: int | None = None  # a descriptor. None: the log, which becomes the message of a failure
+    is_own_code: bool = False  # The task's limits apply, and a failure says nothing about other tasks.
+    is_uv: bool = True  # If False, `arguments` starts with the program.
+    stdout: int | None = None  # a descriptor, or None for the log, which becomes the failure message
 
     @property
     def program(self) -> str:
@@ -103,22 +105,23 @@ class _Run(NamedTuple):
 class _BuildFailure(Struct, frozen=True):
     message: str
     failed_utc: float = msgspec.field(name="failed_s")
-    array: str  # the id of the array whose entry has failed; empty for other tasks
+    array: str  # the array ID of the failed task; empty if it is not an array task
 
 
 class Installer:
-    """uv for one attempt. Methods raise OSError, NotStarted, and what the host raises.
+    """Runs uv for one attempt. Methods raise OSError, NotStarted, and anything the host raises.
 
     Args:
-        variables: The variables of the task, including the worker's. uv and its builds get them, as by hand.
-        is_offline: uv must never use the network.
+        variables: The task's environment, including the worker's variables. uv and its builds get it, as in a manual
+            run.
+        is_offline: Never let uv use the network.
     """
 
     def __init__(self, host: SetupHost, places: UvPlaces, variables: Mapping[str, str], *, is_offline: bool) -> None:
         self.environments = places.environments
         self.activation: dict[str, str] = {}  # the variables of a conda environment, whose compilers builds may need
         self.root = places.attempt.work
-        self.scratch = places.attempt.path  # for files of ours, which the task does not see
+        self.scratch = places.attempt.path  # for taskd's files, which the task does not see
         self._list_directory = os.path.join(self.root, places.list_directory)
         self._host = host
         self._places = places
@@ -141,9 +144,9 @@ class Installer:
 
     @contextlib.contextmanager
     def session(self, lock: int) -> Iterator[None]:
-        """Prepare for runs of uv within the block: hide settings above the attempt's directory, and drop a bad cache.
+        """Prepare for running uv in the block: hide settings above the attempt's directory, and drop a bad cache.
 
-        uv inherits `lock`. So if the shim is killed, nobody gets its environment until uv has stopped too.
+        uv inherits `lock`, so if the shim is killed, no other attempt gets its environment until uv has exited too.
         """
         self._inherited_fds = [lock]
         end_of_search = Path(self._places.attempt.top, "pyproject.toml")
@@ -155,7 +158,7 @@ class Installer:
             end_of_search.unlink(missing_ok=True)  # pytest and other tools of the task would find it too.
 
     def _discard_untrusted_cache(self) -> None:
-        """Delete the downloads of uv and conda if a crash has interrupted them, or a run has found them damaged."""
+        """Delete the uv and conda downloads if a crash interrupted them or a run found them corrupt."""
         downloads = self._places.downloads
         if not cached_directory.abandoned_marks(downloads):
             return
@@ -171,7 +174,7 @@ class Installer:
                     os.unlink(mark)
 
     def _clean_uv_cache(self, step: SetupStep, cache: Path) -> None:
-        with contextlib.suppress(FileNotFoundError):  # A power cut can empty the tag, and then uv refuses to clean.
+        with contextlib.suppress(FileNotFoundError):  # A power loss can empty the tag, and uv then refuses to clean.
             (cache / "CACHEDIR.TAG").write_bytes(_CACHE_TAG)
         if self._run(_Run(step, ["cache", "clean"], self._places.attempt.top, {"UV_CACHE_DIR": str(cache)})).status:
             raise _machine_error(self._read_log())
@@ -182,7 +185,7 @@ class Installer:
 
     def create_with_conda(self, step: SetupStep, command: Sequence[str]) -> None:
         """Run `micromamba create` with a temporary home. It cannot share its cache, so the downloads are locked."""
-        home = Path(self.scratch, "home")  # micromamba would register each environment in the real one, or fail.
+        home = Path(self.scratch, "home")  # micromamba would register each environment in the real home, or fail.
         home.mkdir()
         for name in _CONDA_SETTINGS:
             if os.path.exists(path := os.path.join(self._variables.get("HOME", "/"), name)):
@@ -194,7 +197,7 @@ class Installer:
     def forget_conda_packages(self, step: SetupStep) -> None:
         """Delete the unpacked packages in micromamba's cache, so that it unpacks its downloads again.
 
-        Its own checks would not notice that a task has changed the mode of a file.
+        Its own checks would not detect that a task changed a file's mode.
         """
         with self._lock(self._places.downloads, step):
             for parent, directories, _ in os.walk(f"{self._places.downloads}/conda/pkgs"):
@@ -203,8 +206,8 @@ class Installer:
                     shutil.rmtree(parent, ignore_errors=True)
 
     def output_of(self, step: SetupStep, command: Sequence[str]) -> bytes:
-        """The standard output of a program that downloads nothing, within the task's limits."""
-        with open(linux.memfd_create("output"), "w+b") as output:  # It may have secrets.
+        """Run a program that downloads nothing, under the task's limits, and return its stdout."""
+        with open(linux.memfd_create("output"), "w+b") as output:  # In memory, because it may contain secrets.
             run = _Run(step, command, self._list_directory, {}, is_own_code=True, is_uv=False, stdout=output.fileno())
             if (end := self._run(run)).status:
                 raise self._diagnose_failure(run, end)
@@ -212,7 +215,7 @@ class Installer:
             return output.read()
 
     def install(self, step: SetupStep, arguments: Sequence[str]) -> None:
-        """Run uv in the project's copy, for the listed packages."""
+        """Run uv in the project's copy to install the listed packages."""
         self._run_offline_first(_Run(step, arguments, self._list_directory, {}))
         if self._has_downloaded:
             self._tidy_cache(step)
@@ -223,16 +226,16 @@ class Installer:
         self._unlink_shared_files()
 
     def build(self, step: SetupStep, arguments: Sequence[str], variables: Mapping[str, str]) -> float:
-        """Run uv for the project's own packages, within the task's limits. Returns the CPU seconds of the build."""
+        """Build the project's own packages with uv, under the task's limits. Return the build's CPU seconds."""
         cpu_s = self._run_offline_first(_Run(step, arguments, self._list_directory, variables, is_own_code=True))
         self._tidy_cache(step)
         return cpu_s
 
     def record_sizes(self, step: SetupStep, new_place: str) -> None:
-        """Mark the environments and the downloads as complete, and record their sizes for the supervisor.
+        """Mark the environments and downloads as complete, and record their sizes for the supervisor.
 
-        Only the new environment in `new_place` is measured. The other numbered environments have the same packages, and
-        are assumed to be as large.
+        Only the environment in `new_directory` is measured. The other numbered environments have the same packages and
+        are assumed to be the same size.
         """
         sizes = {
             self.environments: cached_directory.measure(new_place).times(
@@ -246,7 +249,7 @@ class Installer:
             cached_directory.mark_complete(cached_path, usage)
 
     def _run_offline_first(self, run: _Run) -> float:
-        """Try without the network, and then with it. Returns the CPU seconds of the run that succeeded."""
+        """Run offline, falling back to the network. Return the CPU seconds of the successful run."""
         end = self._run(run, "--offline")
         if end.status and self._is_offline:
             return self._run_without_cache(run, end, "--offline")
@@ -255,7 +258,7 @@ class Installer:
         with self._lock(self.environments, run.step) as has_waited:
             if not has_waited:
                 return self._run_online(run)
-        # Another attempt has downloaded something meanwhile. Builds that use it need not wait for each other.
+        # Another attempt downloaded something in the meantime. Builds that use it need not wait for each other.
         if (end := self._run(run, "--offline")).status == 0:
             return end.cpu_s
         with self._lock(self.environments, run.step):
@@ -287,10 +290,10 @@ class Installer:
 
     @contextlib.contextmanager
     def _lock(self, cached_path: str, step: SetupStep) -> Iterator[bool]:
-        """Hold the lock of a cached directory, and yield whether this attempt had to wait for it.
+        """Hold a cache directory's lock, and yield whether this attempt had to wait for it.
 
-        The wait is reported, but not as progress. Raises NotStarted if the same installation has just failed for
-        another entry of the array.
+        The wait is reported, but not as progress. Raises NotStarted if the same installation just failed for another
+        task of the array.
         """
         has_waited = False
 
@@ -306,9 +309,9 @@ class Installer:
             yield has_waited
 
     def _run(self, run: _Run, *options: str) -> ToolEnd:
-        """Run a tool once, with its messages in the log file.
+        """Run a tool once, sending its messages to the log file.
 
-        Raises NotStarted if it is killed, but not if it fails.
+        Raises NotStarted if it is killed, but not if it exits with an error.
         """
         self._host.report_step(replace(run.step, activity="tool"))
         os.chdir(run.directory)
@@ -325,20 +328,20 @@ class Installer:
         return end
 
     def _tidy_cache(self, step: SetupStep) -> None:
-        """Free space in uv's cache, and keep files that a task has changed out of new installations.
+        """Free space in uv's cache, and prevent files that a task modified from reaching new installations.
 
-        While another uv uses the cache, locking it fails, and all this is left to a later attempt.
+        If another uv is using the cache, locking fails and the cleanup is left to a later attempt.
         """
         with contextlib.suppress(OSError):
             with open(f"{self._cache}/.lock", "rb") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 self._remove_builds_of_attempts()
                 self._unlink_shared_files()  # A task may have changed them through its hard links.
-            # Pruning removes what killed runs have left. uv takes the same lock for that, so ours is released first.
+            # Pruning removes what killed runs left behind. uv takes the same lock, so release ours first.
             self._run(_Run(step, ["cache", "prune"], self._places.attempt.top, {"UV_LOCK_TIMEOUT": "0"}))
 
     def _remove_builds_of_attempts(self) -> None:
-        """Remove the cached builds whose sources were in the directories of attempts. uv has no command for that."""
+        """Remove cached builds whose sources were in attempt directories. uv has no command for this."""
         for kind in ("editable", "path"):
             for name in glob.glob(f"sdists-v*/{kind}", root_dir=self._cache):
                 shutil.rmtree(f"{self._cache}/{name}")
@@ -354,13 +357,13 @@ class Installer:
                 path.unlink()
 
     def _diagnose_failure(self, run: _Run, end: ToolEnd) -> NotStarted:
-        """The error for a failed run, which blames the machine's disk, the project's own code, or its list of packages.
+        """Build the error for a failed run, blaming the machine's disk, the project's code, or its package list.
 
-        A fault of the list is also written to a file, so that the other entries of the array fail without a new try.
+        A package list failure is also written to a file, so that the other tasks of the array fail without retrying.
         """
         output = self._without_logins(self._read_log()) or f"{run.program} ended with the status {end.status}"
         problem = check_disk(self.environments, "Python environments", margin=1)
-        # A build of the project can print anything. That must not take a worker with a good disk away from others.
+        # A project build can print anything. That must not make a worker with a healthy disk unavailable to others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
         cause = _lack_of_space_in(output) if is_credible else ""
         if not cause and problem is not None:
@@ -380,15 +383,16 @@ class Installer:
         return not_built(message)
 
     def _read_log(self) -> str:
-        """The messages of the last run.
+        """Return the log of the last run.
 
-        A long log is cut to its start, which names the package, and its end, the cause.
+        A long log is truncated to its head, which identifies the package, and its tail, which has the cause.
         """
         if os.path.getsize(self._log) <= MESSAGE_BYTES_MAX:
             return read_if_possible(self._log, MESSAGE_BYTES_MAX).decode(errors="replace")
         beginning = read_if_possible(self._log, MESSAGE_BYTES_MAX // 3)
         end = read_if_possible(self._log, MESSAGE_BYTES_MAX * 2 // 3, is_end=True)
-        whole_lines = beginning.rpartition(b"\n")[0], end.partition(b"\n")[2]  # A cut login would not be hidden.
+        # A credential cut in half would not be redacted.
+        whole_lines = beginning.rpartition(b"\n")[0], end.partition(b"\n")[2]
         return "\n…\n".join(part.decode(errors="replace") for part in whole_lines)
 
     def _without_logins(self, output: str) -> str:
@@ -405,10 +409,10 @@ class Installer:
         return without_login(output)
 
     def _raise_recent_failure(self) -> None:
-        """Raise NotStarted if the installation has just failed for another entry of the same array.
+        """Raise NotStarted if the installation just failed for another task of the same array.
 
-        A first attempt accepts a failure from up to FAILURE_KEPT_S before its start, and a retry only one since its
-        start. Tasks outside the array always try for themselves, because their variables may differ.
+        A first attempt accepts a failure from up to FAILURE_CACHE_S before its start; a retry accepts only one since
+        its start. Tasks outside the array always install for themselves, because their variables may differ.
         """
         with contextlib.suppress(msgspec.DecodeError):
             text = read_if_possible(f"{self.environments}/failure", 10 * MESSAGE_BYTES_MAX)
@@ -443,7 +447,7 @@ def _cache_variables(directory: str) -> dict[str, str]:
 
 
 def not_built(message: str) -> NotStarted:
-    """The error of an attempt whose environment cannot be made, through no fault of the machine."""
+    """Build the error for an environment that cannot be built for a reason other than the machine."""
     return NotStarted("EnvironmentFailed", message, SETUP_FAILED_STATUS)
 
 
@@ -454,5 +458,5 @@ def _machine_error(cause: str, *, lacks_room: bool = False) -> NotStarted:
 
 
 def _lack_of_space_in(output: str) -> str:
-    """The error for a full disk in the output of uv; empty if there is none. uv frees its space again when it fails."""
+    """Return the disk-full error in uv's output, or "". The disk may not show it: uv frees its space on failure."""
     return next((text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)) if text in output), "")

@@ -1,4 +1,4 @@
-"""Launches the command of an attempt, with its working directory, variables, port and terminal."""
+"""Launches an attempt's command with its working directory, environment, port and terminal."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessio
 
 
 class CommandLauncher:
-    """Starts the command, and the processes of `taskd exec` with the same directory and variables."""
+    """Starts the command, and any `taskd exec` processes with the same directory and environment."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class CommandLauncher:
         self.missed_submit_dir = False
 
     def start_command(self, stdin: int, activation_variables: dict[str, str]) -> None:
-        """Start the first process with its directory, variables and streams. Raises NotStarted, Interrupted."""
+        """Start the first process with its directory, environment and streams. Raises NotStarted or Interrupted."""
         line = self._config.command_line
         command.require_software(line)
         working_directory = self._enter_working_directory()
@@ -89,17 +89,17 @@ class CommandLauncher:
         self._supervisor.send(shim_msg.CommandStarting(self._retention.may_keep))
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
-            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input of its own.
+            files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input.
 
         self._loop.raise_if_ending()
         self._processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup, program))
         self._snapshots.on_command_started()
-        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
+        os.chdir("/")  # A file system cannot be unmounted while it holds our working directory.
         self._sessions.on_task_started(self._processes.first_pid)
         self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
 
     def end_sessions(self) -> None:
-        """Kill the processes that clients have started, and give the clients LAST_OUTPUT_S to read the last output."""
+        """Kill the processes started by clients, and give the clients LAST_OUTPUT_S to read the remaining output."""
         if self._sessions:
             self._sessions.on_task_ended()
             until = time.monotonic() + LAST_OUTPUT_S
@@ -107,9 +107,9 @@ class CommandLauncher:
         self._sessions.start_command = None
 
     def _enter_working_directory(self) -> str:
-        """Change to the directory in which the command starts, and return its path. Raises NotStarted.
+        """Change to the command's working directory and return its path. Raises NotStarted.
 
-        The submitter's directory comes first, then an absolute `cwd`, then the private directory.
+        In order of precedence: the submitter's directory, an absolute `cwd`, the scratch directory.
         """
         line = self._config.command_line
         if line.submit_dir is not None:
@@ -129,9 +129,9 @@ class CommandLauncher:
         return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
 
     def _wait_for_terminal(self) -> tuple[int, str]:
-        """Wait until a client attaches, so that no output is lost. Raises Interrupted, NotStarted.
+        """Wait for a client to attach, so that no output is lost. Raises Interrupted or NotStarted.
 
-        Returns the command's end of the terminal, and the client's value of the variable TERM.
+        Returns the command's end of the terminal and the client's TERM variable.
         """
         self._loop.wait_while(
             lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
@@ -152,7 +152,7 @@ class CommandLauncher:
         more: dict[str, str],
         files: Sequence[int],
     ) -> int:
-        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
+        """Start a `taskd exec` process the same way the command was started. Raises NotStarted."""
         directories.enter_directory(directory)
         try:
             with self._snapshots.pauses_held_off():

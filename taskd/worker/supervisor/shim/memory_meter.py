@@ -1,8 +1,8 @@
-"""Measures what the processes of an attempt need, and notices when the kernel kills one for lack of memory.
+"""Measures an attempt's memory usage, and detects when the OOM killer kills one of its processes.
 
-The need is their anonymous, shared and swapped pages, each counted once. The kernel keeps no peak of that, so it is
-sampled. A control group gives exact figures. Without one, files in /dev/shm count only while they are mapped, and the
-kernel only counts its kills for the whole machine.
+Usage means anonymous, shared and swapped pages, each counted once. The kernel does not track a peak for that, so it is
+sampled. A cgroup gives exact figures. Without one, files in /dev/shm count only while they are mapped, and the kernel
+counts OOM kills only for the whole machine.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from taskd.worker.supervisor import process_tree
 
 FIRST_INTERVAL_S = 0.25  # A shorter command is never sampled. The interval grows with the age of the attempt.
 INTERVAL_S = 1.0
-CPU_FRACTION_MAX = 0.02  # Samples of large processes without a control group are slow, and so they come more rarely.
-PERIOD_S = 300.0  # The recent peak is that of this period and the one before.
+CPU_FRACTION_MAX = 0.02  # Sampling large processes without a cgroup is slow, so it is done less often.
+PERIOD_S = 300.0  # The recent peak covers this period and the previous one.
 RECENT_KILL_S = 10.0  # A large process takes seconds to die.
-LIKELY_VICTIM_BYTES = 64 << 20  # The kernel chooses a large process.
+LIKELY_VICTIM_BYTES = 64 << 20  # The OOM killer picks a large process.
 
 
 class SteadySize:
-    """The memory that an attempt has steadily held: the average of its sizes, in which old ones fade."""
+    """An exponentially decaying average of an attempt's memory usage."""
 
-    EMPTY_S = 10.0  # The average begins with this much time at size 0, so a new attempt has no steady memory.
+    EMPTY_S = 10.0  # The average starts with this much time at size 0, so a new attempt has no steady memory.
     FADING_S = 600.0  # the time constant
 
     def __init__(self) -> None:
@@ -41,13 +41,13 @@ class SteadySize:
 
 
 class MemoryMeter:
-    """The memory of one attempt. `group` is the path of a control group that it shares only with its shim, or empty."""
+    """Measures one attempt's memory. `group` is the path of a cgroup shared only with its shim, or "" if none."""
 
     def __init__(self, group: str) -> None:
-        self.events: int | None = None  # a descriptor that `select` reports as exceptional until `kills` is called
-        self.has_lost_large_process = False  # Only without a group: one has ended just when the kernel killed some.
-        self.process_bytes: dict[int, int] = {}  # by pid: all pages of each process at the last sample
-        self.growth_bytes = 0  # by how much the last sample exceeds the steady size
+        self.events: int | None = None  # `select` reports it as exceptional until `oom_kill_count` is called
+        self.has_lost_large_process = False  # No cgroup only: a large process vanished during an OOM kill.
+        self.process_bytes: dict[int, int] = {}  # each process's total size at the last sample, by PID
+        self.growth_bytes = 0  # how far the last sample exceeds the steady average
         self._steady = SteadySize()
         self._group = group
         if group:
@@ -57,12 +57,12 @@ class MemoryMeter:
         self.due_at = self._began_at + FIRST_INTERVAL_S
         self._kills_before = self._count_kills()
         self._killed_at = -math.inf
-        # The shim's own pages, and what earlier attempts have left in /dev/shm.
+        # The shim's pages, plus whatever earlier attempts left in /dev/shm.
         self._base_bytes = self._group_bytes() if self.events is not None else 0
         self._sampled_bytes = 0
         self._period_peaks = [0, 0]
         self._period_began_at = self._began_at
-        self._mapped_bytes = 0  # the most pages of files that one process had
+        self._mapped_bytes = 0  # the peak file-backed memory of any one process
         self._large_pids: set[int] = set()
 
     def close(self) -> None:
@@ -71,7 +71,7 @@ class MemoryMeter:
             self.events = None
 
     def peak_bytes(self, resident_peak_bytes: int = 0) -> int:
-        """The most memory that the attempt has needed so far.
+        """Return the attempt's peak memory usage so far.
 
         `resident_peak_bytes` is the kernel's peak for the largest process, which also covers the time between samples.
         It includes mapped files, so those are subtracted.
@@ -80,14 +80,14 @@ class MemoryMeter:
 
     @property
     def recent_peak_bytes(self) -> int:
-        """The greatest sample of the last minutes. Memory that was freed before is no longer needed."""
+        """The highest sample in the last few minutes. Memory freed before then is considered no longer needed."""
         return max(self._period_peaks)
 
     def sample(self) -> None:
-        """Measure the memory in use, update the peaks and the growth, and set `due_at` for the next sample.
+        """Measure memory usage, update the peaks and growth, and set `due_at` for the next sample.
 
-        Without a control group, the sum over all processes counts shared pages repeatedly. The slow, exact count is
-        made only if that sum would be a new peak.
+        Without a cgroup, the sum over all processes counts shared pages repeatedly. The slow, exact count runs only if
+        that sum would be a new peak.
         """
         cpu_s = time.thread_time()
         if time.monotonic() >= self._period_began_at + PERIOD_S:
@@ -103,13 +103,13 @@ class MemoryMeter:
             used_bytes = sum(size.own_bytes for size in sizes.values())
             if len(sizes) > 1 and used_bytes > self._period_peaks[-1]:
                 used_bytes = process_tree.used_bytes(sizes)
-                if used_bytes > self._sampled_bytes:  # A process that ends during a count shifts its share to others.
+                if used_bytes > self._sampled_bytes:  # A process that exits mid-count shifts its share to others.
                     used_bytes = min(used_bytes, process_tree.used_bytes(sizes))
             self._note_machine_kills({pid for pid, size in sizes.items() if size.own_bytes >= LIKELY_VICTIM_BYTES})
         self._sampled_bytes = max(self._sampled_bytes, used_bytes)
         self._period_peaks[-1] = max(self._period_peaks[-1], used_bytes)
         now = time.monotonic()
-        # With the recent peak, memory that is freed and taken again in each epoch does not count as growth.
+        # Use the recent peak, so that memory freed and reallocated in each epoch does not count as growth.
         self._steady.add(self.recent_peak_bytes, now - self._began_at)
         self.growth_bytes = max(0, used_bytes - int(self._steady.size_bytes))
         self.process_bytes = {pid: size.own_bytes + size.file_bytes for pid, size in sizes.items()}
@@ -117,12 +117,15 @@ class MemoryMeter:
         self.due_at = now + max(interval_s, (time.thread_time() - cpu_s) / CPU_FRACTION_MAX)
 
     def kills(self) -> int:
-        """How many processes of the attempt the kernel has killed. Always 0 without a group."""
+        """Return how many of the attempt's processes were OOM-killed. Always 0 without a cgroup."""
         return self._count_kills() - self._kills_before if self.events is not None else 0
 
     def was_killed(self, resident_peak_bytes: int, *, has_failed: bool, has_ended_by_kill: bool) -> bool:
-        """After the end: whether the kernel has killed a process. Without a group, that is assumed if a large command
-        has failed just after a kill on this machine, by KILL or after the loss of a large process."""
+        """Whether one of the attempt's processes was OOM-killed. Call this after the command exits.
+
+        Without a cgroup, this is assumed if, just after an OOM kill on this machine, a large command died of SIGKILL or
+        a command failed after losing a large process.
+        """
         if self.events is not None:
             return self.kills() > 0
         if has_ended_by_kill or self._large_pids:
@@ -134,13 +137,13 @@ class MemoryMeter:
         return is_kill_recent and (may_be_victim or child_may_be_victim)
 
     def has_reached_own_limit(self) -> bool:
-        """Whether the limit of the group was the cause of a kill, and not the memory of the machine."""
+        """Whether an OOM kill was caused by the cgroup's limit rather than by the machine running out of memory."""
         return self.events is not None and _parse_counters(os.pread(self.events, 4096, 0))[b"oom"] > 0
 
     def _note_machine_kills(self, large_pids: set[int]) -> None:
-        """Without a control group: note new OOM kills on the machine, and whether a large process vanished just then.
+        """Without a cgroup: record new machine-wide OOM kills, and whether a large process vanished at that time.
 
-        `large_pids` are the large processes that the attempt has now.
+        `large_pids` are the attempt's current large processes.
         """
         kills = self._count_kills()
         if kills > self._kills_before:
@@ -151,12 +154,12 @@ class MemoryMeter:
         self._large_pids = large_pids
 
     def _count_kills(self) -> int:
-        """The kernel's counter of OOM kills: for the control group if there is one, otherwise for the whole machine."""
+        """Return the kernel's OOM kill counter for the cgroup or, without one, for the whole machine."""
         text = _read("/proc/vmstat") if self.events is None else os.pread(self.events, 4096, 0)
         return int(text.partition(b"oom_kill ")[2].partition(b"\n")[0] or 0)
 
     def _group_bytes(self) -> int:
-        """The anonymous, shared and swapped memory of the control group. A page in both RAM and swap counts once."""
+        """Return the cgroup's anonymous, shared and swapped memory. A page in both RAM and swap counts once."""
         stat = _parse_counters(_read(f"{self._group}/memory.stat"))
         swapped_bytes = int(_read(f"{self._group}/memory.swap.current") or 0) - stat[b"swapcached"]
         return stat[b"anon"] + stat[b"shmem"] + max(0, swapped_bytes)

@@ -17,7 +17,7 @@ from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnecti
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import memory_full, out_of_memory
 
-MEMORY_STEP = 0.03  # The leader hears of a recent peak that has changed by this fraction.
+MEMORY_STEP = 0.03  # The recent peak is reported to the leader when it changes by this fraction.
 RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
 PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
 
@@ -78,12 +78,12 @@ class MemoryMonitor:
             self._terminator.fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def check_reserved_call(self, limit_bytes: int) -> None:
-        """Enforce the limit of a handler's call that has a memory reservation."""
+        """Enforce the limit of a handler call that has a memory reservation."""
         self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
         self.enforce_limit(limit_bytes)
 
     def oom_events(self) -> list[int]:
-        """The descriptors that `select` reports as exceptional until `handle_oom_events` is called."""
+        """Return the descriptors that `select` reports as exceptional until `handle_oom_events` is called."""
         return [] if self._meter.events is None else [self._meter.events]
 
     def handle_oom_events(self) -> None:
@@ -91,9 +91,9 @@ class MemoryMonitor:
             self._on_oom_kill()
 
     def look_for_oom_kill(self) -> None:
-        """Fail the attempt if the kernel has killed one of its processes for lack of memory; warn if that is uncertain.
+        """Fail the attempt if one of its processes was OOM-killed, or add a warning if that is uncertain.
 
-        The exit status is ignored if this shim has signalled the command itself.
+        The exit status is ignored if this shim signaled the command itself.
         """
         status = 0 if self._ending.last_signal else self._processes.status or 0
         resident_bytes = self._processes.resident_peak_bytes
@@ -111,9 +111,9 @@ class MemoryMonitor:
         self._meter.close()
 
     def _on_oom_kill(self) -> None:
-        """Fail the attempt, because the kernel has killed one of its processes for lack of memory.
+        """Fail the attempt because one of its processes was OOM-killed.
 
-        This ends the other processes too. Otherwise a pipeline could still succeed, and a process pool would hang.
+        This also kills the other processes. Otherwise a pipeline could still succeed, and a process pool would hang.
         """
         if self._ending.error is not None:
             return
@@ -124,5 +124,5 @@ class MemoryMonitor:
 
 
 def _signal_in(status: int) -> int:
-    """The signal that has killed a process, or 0. Shells and wrappers pass it on as 128 plus its number."""
+    """Return the signal that killed a process, or 0. Shells and wrappers report it as 128 plus its number."""
     return status - 128 if 128 < status < 128 + signal.NSIG else max(0, -status)

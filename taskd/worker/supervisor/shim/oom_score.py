@@ -1,8 +1,8 @@
-"""Decides which task the kernel kills when memory runs out (decision 0119).
+"""Steers which task the OOM killer picks when memory runs out (decision 0119).
 
-The kernel kills the process with the most points: its size, plus a thousandth of all memory for each unit of its
-oom_score_adj. See proc(5). A task without a reservation gets 1000 units, so it dies before any task with one. Its
-processes then lose the units for the memory that the task has steadily held, so that only its recent growth counts.
+The kernel kills the process with the most points: its size, plus 1/1000 of total memory per unit of oom_score_adj. See
+proc(5). A task without a reservation gets 1000 units, so it dies before any task with one. Its processes are then
+credited for the memory that the task has held steadily, so that only its recent growth counts.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from pathlib import Path
 
 from taskd.util.system.memory import bytes_for_tasks
 
-ALL_MEMORY = 1000  # in units of oom_score_adj
+ALL_MEMORY = 1000  # equivalent to all of memory
 
 
 class OomScore:
-    """Sets the scores of a shim's processes. Make it while the shim still has its rights: its first write sets the
-    score down to which any user may go later. The shim itself has the score of any program, not the supervisor's.
+    """Sets the OOM scores of a shim's processes.
+
+    Create it before the shim drops privileges: the first write sets the minimum to which any user may later lower the
+    score. The shim itself gets an ordinary program's score, not the supervisor's.
 
     Args:
-        tasks_group: The control group that limits the memory of all tasks together, if there is one.
+        tasks_group: The cgroup that limits the combined memory of all tasks, if any.
     """
 
     def __init__(self, tasks_group: Path | None) -> None:
@@ -37,7 +39,7 @@ class OomScore:
 
     @contextlib.contextmanager
     def for_children(self, *, has_reservation: bool) -> Iterator[None]:
-        """Processes that start in this block inherit their score. Setting it later would miss their first children."""
+        """Make processes started in this block inherit the task's score. Setting it later would miss early children."""
         self._set_own_score(self._usual_score if has_reservation else ALL_MEMORY)
         try:
             yield
@@ -45,23 +47,23 @@ class OomScore:
             self._set_own_score(self._usual_score)
 
     def update(self, process_bytes: Mapping[int, int], growth_bytes: int, *, has_reservation: bool) -> None:
-        """Adjust each process's score, so that the kernel judges it by the task's recent growth instead of its size.
+        """Adjust each process's score so that the OOM killer ranks it by the task's recent growth, not its size.
 
-        `process_bytes` is by pid. The growth is that of the whole task, because a helper that was just forked looks as
-        large as its parent. With a reservation, all processes get the usual score.
+        `process_bytes` is keyed by PID. The growth is that of the whole task, because a newly forked helper looks as
+        large as its parent. With a reservation, all processes get the default score.
         """
         all_bytes = self._all_bytes()
         for pid, size_bytes in process_bytes.items():
             steady_units = ALL_MEMORY * max(0, size_bytes - growth_bytes) // all_bytes
             score = self._usual_score if has_reservation else max(self._usual_score, ALL_MEMORY - steady_units)
-            with contextlib.suppress(OSError):  # The process has ended, or is not dumpable.
+            with contextlib.suppress(OSError):  # The process has exited or is not dumpable.
                 Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"%d" % score)
 
     def _all_bytes(self) -> int:
-        """The total memory, including swap, of which one unit of oom_score_adj is a thousandth.
+        """Return the total memory, including swap, that oom_score_adj is scaled against.
 
-        The kernel uses the limit that was reached: that of the tasks' control group, or the machine's memory. So this
-        predicts which of the two will be full first.
+        The kernel uses whichever limit was reached: the tasks' cgroup limit or the machine's memory. This predicts
+        which of the two will be reached first.
         """
         machine_kib = _counters(Path("/proc/meminfo"))
         ram_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -80,7 +82,7 @@ class OomScore:
 
 
 def _counters(path: Path) -> Counter[str]:
-    """The numbers in lines such as `anon 4096` or `MemFree: 4 kB`. Empty if the file cannot be read."""
+    """Parse lines such as `anon 4096` or `MemFree: 4 kB`. The result is empty if the file cannot be read."""
     try:
         lines = map(str.split, path.read_bytes().decode().splitlines())
     except OSError:

@@ -1,7 +1,7 @@
-"""Copies what a process writes from a pipe to the worker's file: stdout, stderr, or its answers to the worker.
+"""Copies a process's stdout, stderr or replies from a pipe to the worker's file.
 
-The process gets a pipe and never the file. So `> /dev/stderr` cannot truncate what it wrote before, no process that it
-leaves behind can write to the file later, and it holds no lock that the worker waits for.
+The process only ever gets a pipe, never the file. As a result, `> /dev/stderr` cannot truncate earlier output, leftover
+processes cannot write to the file later, and the process holds no lock that the worker waits for.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from taskd.util.system.linux import drop_before
 
 CHUNK_BYTES = 64 << 10
 CHUNKS_AT_ONCE = 16
-FLOOD_BYTES = 4096  # A chunk of this size comes from a full buffer of the program, so the next one is near.
-# The command is blocked for this long if the disk is full. Meanwhile the disk guard can end the task that fills it.
+FLOOD_BYTES = 4096  # A chunk this large means that the program flushed a full buffer, so more is probably coming.
+# On a full disk, the command is blocked for this long, giving the disk guard time to stop the task that filled it.
 DISK_FULL_S_MAX = 10.0
 
 
 class OutputLost(Exception):
-    """The output cannot be kept. The argument is the reason."""
+    """The output cannot be stored. The argument is the reason."""
 
 
 class OutputCopier:
-    """One stream. Raises OSError.
+    """Copies one stream from a pipe to a file. Raises OSError.
 
     Args:
-        file: The descriptor to append to. It stays with the caller.
-        bytes_max: If the file holds more, its older half is dropped. Offsets stay the same. None for a pipe.
-        wait_for_space: Called while the disk is full. It waits a moment, and returns False to give up.
-        on_output: Gets each chunk that the process has written.
-        tail_bytes: How much of the file's end `tail` returns.
+        file: The descriptor to append to. The caller still owns it.
+        bytes_max: If the file grows beyond this, its older half is dropped; offsets do not change. None for a pipe.
+        wait_for_space: Called while the disk is full. It waits briefly, and returns False to give up.
+        on_output: Called with each chunk that the process writes.
+        tail_bytes: How many trailing bytes `tail` returns.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class OutputCopier:
         on_output: Callable[[bytes], object] = lambda _: None,
         tail_bytes: int = 0,
     ) -> None:
-        # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
+        # The write end stays open here too: the shim waits for processes to exit, not for EOF on the pipe.
         self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._read_end, False)
         self._file = file
@@ -72,13 +72,13 @@ class OutputCopier:
         return len(data)
 
     def copy_some(self) -> None:
-        """Copy a few chunks while more arrive. That is cheaper than a wait for each. Raises OutputLost."""
+        """Copy up to CHUNKS_PER_BATCH chunks, which is cheaper than waiting for each. Raises OutputLost."""
         for _ in range(CHUNKS_AT_ONCE):
             if self.copy() < FLOOD_BYTES:
                 return
 
     def copy_rest(self) -> None:
-        """Copy what is in the pipe now, even if a process outside the task keeps writing. Raises OutputLost."""
+        """Copy at most one pipe buffer, so that a writer outside the task cannot stall us. Raises OutputLost."""
         bytes_left = fcntl.fcntl(self._read_end, fcntl.F_GETPIPE_SZ)
         while bytes_left > 0 and (copied := self.copy()):
             bytes_left -= copied
@@ -97,7 +97,7 @@ class OutputCopier:
             raise OutputLost(problem) from None
 
     def tail(self) -> tuple[bytes, int]:
-        """The last bytes that were written, and their offset in the stream."""
+        """Return the last bytes written and their offset in the stream."""
         return bytes(self._tail), self._size - len(self._tail)
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class OutputCopier:
     def _drop_old(self, bytes_max: int) -> None:
         """If the file holds more than `bytes_max`, free all but the newest `bytes_max / 2` by punching a hole."""
         size = os.lseek(self._file, 0, os.SEEK_END)
-        if size < self._dropped:  # The worker has emptied the file between two calls.
+        if size < self._dropped:  # The worker truncated the file between calls.
             self._dropped = 0
         if size - self._dropped > bytes_max:
             self._dropped = drop_before(self._file, size - bytes_max // 2)

@@ -1,4 +1,4 @@
-"""Pauses all processes of an attempt for a moment, so that its files stand still.
+"""Briefly pauses all of an attempt's processes, so that its files stop changing.
 
 If the shim dies during a pause, the supervisor kills the processes, as it does whenever a shim dies.
 """
@@ -17,32 +17,32 @@ from typing import Protocol
 from taskd.errors import TaskdError
 from taskd.worker.supervisor import process_tree
 
-PAUSE_S_MAX = 58.0  # `end_if_overdue` is called once a second, so no pause lasts a minute.
-STOPPING_S_MAX = 10.0  # A process that waits for a disk stops only afterwards, while the others already stand still.
+PAUSE_S_MAX = 58.0  # `unpause_if_overdue` is called once a second, so no pause lasts a minute.
+STOPPING_S_MAX = 10.0  # A process blocked on disk I/O stops only afterward, while the others are already paused.
 POLL_S = 0.001
-# Open MPI's mpirun prints a line for each CONT, and passes it on to the ranks. It only relays their output, and does
-# not see them stop. So it is left running.
+# Open MPI's mpirun prints a line for each SIGCONT and forwards it to the ranks. It only relays their output and does
+# not see them stop, so it is left running.
 _LEFT_RUNNING = frozenset({"orterun", "prterun", "prte"})
-# These learn of a child's STOP even after its CONT. `script` then stops itself for ever, and `gdb -batch` goes on to
-# its next command, and kills the program.
+# These notice a child's SIGSTOP even after its SIGCONT. `script` then stops itself forever, and `gdb -batch` moves on
+# to its next command and kills the program.
 _BROKEN_BY_STOP = frozenset({"script", "gdb", "cuda-gdb"})
 
 
 class Freezer(Protocol):
-    """A way to stop processes. Methods raise OSError, TaskdError."""
+    """A mechanism for pausing processes. Methods raise OSError or TaskdError."""
 
     def advance(self) -> bool:
-        """Take the next step. Returns True if all processes were already standing still."""
+        """Take the next step toward pausing. Return True if all processes were already paused."""
 
     def release(self) -> None:
-        """Let the processes go on."""
+        """Resume the processes."""
 
 
 class GroupFreezer:
-    """The freezer of cgroup v2, which processes cannot observe.
+    """The cgroup v2 freezer, which processes cannot observe.
 
     Args:
-        control: The open file `cgroup.freeze` of the group at `path`.
+        control: An open `cgroup.freeze` of the cgroup at `path`.
     """
 
     def __init__(self, control: int, path: str) -> None:
@@ -62,10 +62,10 @@ class GroupFreezer:
 
 
 class SignalFreezer:
-    """Stops the descendants of this process with STOP.
+    """Pauses the descendants of this process with SIGSTOP.
 
-    A shell with job control goes on to its next command when it sees a child stop. So a process is stopped only while
-    its parent stands still. A process that was stopped before stays so.
+    A shell with job control moves on to its next command when it sees a child stop, so a process is stopped only once
+    its parent is. A process that was already stopped remains stopped afterward.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class SignalFreezer:
         self._previously_stopped: list[int] = []
 
     def advance(self) -> bool:
-        """Send STOP to the next level of the process tree. Returns True once all processes are known to be stopped."""
+        """Send SIGSTOP to the next level of the process tree. Return True once all processes are confirmed stopped."""
         for program in map(process_tree.program_of, process_tree.descendants()):
             if program in _BROKEN_BY_STOP:
                 raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
@@ -88,13 +88,13 @@ class SignalFreezer:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
                     self._signalled[pid] = None
-        # A process that ends during a look hands its children to us, so only a second look is sure to find them.
+        # A process that exits during a scan has its children reparented to us, so a second scan is needed to find them.
         is_complete = not has_running and set(still) <= set(self._previously_stopped)
         self._previously_stopped = still
         return is_complete
 
     def release(self) -> None:
-        """Send CONT to the processes that `advance` has stopped, children first."""
+        """Send SIGCONT to the processes that `advance` stopped, children first."""
         self._previously_stopped = []
         while self._signalled:
             pid, _ = self._signalled.popitem()
@@ -103,11 +103,11 @@ class SignalFreezer:
 
 
 class Pauses:
-    """The pauses of one attempt. One thread makes them, and another may end them early."""
+    """Pauses and resumes one attempt. One thread pauses it, and another may unpause it early."""
 
     def __init__(self, freezer: Freezer) -> None:
         self.total_s = 0.0
-        self.cpu_s = 0.0  # the CPU time that the pausing thread has used in them
+        self.cpu_s = 0.0  # CPU time used by the pausing thread during pauses
         self._freezer = freezer
         self._lock = threading.RLock()
         self._began_at = math.inf  # monotonic; infinite while the processes run
@@ -116,7 +116,7 @@ class Pauses:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Pause all processes during the block. Raises TaskdError unless they stay paused throughout, and OSError."""
+        """Pause all processes during the block. Raises TaskdError unless they stay paused throughout, or OSError."""
         began_at = self._began_at = time.monotonic()
         cpu_before_s = time.thread_time()
         try:
@@ -133,7 +133,7 @@ class Pauses:
             self._ended_because = ""
 
     def check(self) -> None:
-        """Raise TaskdError if the present pause was ended early."""
+        """Raise TaskdError if the current pause was cut short."""
         self.end_if_overdue()
         if self._ended_because:
             raise TaskdError(self._ended_because)
@@ -143,7 +143,7 @@ class Pauses:
             self.end("the files that it has open or has just changed cannot be read in a pause of one minute")
 
     def end(self, reason: str) -> None:
-        """Let the processes go on, if they are paused. A `reason` that is not empty makes the `paused` block fail."""
+        """Resume the processes if they are paused. A non-empty `reason` makes the `paused` block fail."""
         with self._lock:
             if self._began_at < math.inf:
                 self.total_s += time.monotonic() - self._began_at
@@ -154,21 +154,18 @@ class Pauses:
 
     @contextlib.contextmanager
     def held_off(self) -> Iterator[None]:
-        """End the present pause, and let none begin during the block. Starting a frozen process would block."""
+        """Unpause, and prevent new pauses during the block, because starting a frozen process would block."""
         with self._lock:
             self.end("`taskd exec` has entered the task")
             yield
 
     def forbid(self) -> None:
-        """End the present pause, and let all later ones fail."""
+        """Unpause, and make all later pauses fail."""
         self._is_forbidden = True
         self.end("the attempt is ending")
 
     def _advance_freezer(self) -> bool:
-        """Continue to stop the processes, and return whether all are stopped.
-
-        Raises TaskdError if the pause was ended.
-        """
+        """Continue pausing the processes, and return whether all are paused. Raises TaskdError if unpaused early."""
         with self._lock:
             if self._ended_because or self._is_forbidden:
                 raise TaskdError(self._ended_because or "the attempt is ending")

@@ -1,4 +1,4 @@
-"""What a shim does once a second: heartbeats, progress reports and limits."""
+"""The shim's once-a-second work: heartbeats, progress reports and limit enforcement."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 
 CHECK_S = 1.0  # Interval between checks of progress and memory.
-ALIVE_S = 3.0  # Interval between two ShimAlive.
+ALIVE_S = 3.0  # Interval between ShimAlive messages.
 
 
 class PeriodicChecks:
-    """The event loop calls `run` at the monotonic time `due_at`."""
+    """The shim's periodic work. The event loop calls `run` at the monotonic time `due_at`."""
 
     def __init__(
         self,
@@ -51,10 +51,9 @@ class PeriodicChecks:
             self._supervisor.send(shim_msg.ShimAlive())
 
     def _report_progress_and_apply_limits(self) -> None:
-        """Once a second: forward the progress, and enforce the memory limit."""
         if not self._processes.are_alive:
             return
-        # The command must not wait for a supervisor that does not read.
+        # Never block the command on a supervisor that is not reading.
         if self._config.start.is_command and self._supervisor.is_writable:
             self._report_progress()
         if self._config.assignment.memory_bytes is not None:
@@ -71,7 +70,7 @@ class PeriodicChecks:
     def _set_autogroup(self) -> None:
         """Apply the worker's `nice` setting to the command's whole session: see "autogroup" in sched(7).
 
-        Without control groups the kernel shares processors between sessions, and `nice` only counts within each.
+        Without cgroups, the kernel shares CPU time between sessions, and `nice` applies only within a session.
         """
         with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
             with open(f"/proc/{self._processes.first_pid}/autogroup", "w") as file:

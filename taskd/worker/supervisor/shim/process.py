@@ -1,4 +1,4 @@
-"""The process of a shim: its setup after the fork, and its connection to the supervisor."""
+"""Sets up a shim process after the fork, and manages its connection to the supervisor."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ from taskd.worker.supervisor.shim.shim_group import ShimGroup
 from taskd.worker.supervisor.users import TaskIdentity
 
 SHIM_NAME = "taskd-shim"
-# The usual soft limit. Programs that need more files raise it, and old programs break with a higher limit.
+# The standard soft limit. Programs that need more files raise it, and old programs break with a higher limit.
 OPEN_FILES = 1024
-# Signals that programs send to their parent, or people send to all processes of a user. KILL and STOP cannot be caught.
+# Signals that programs send to their parent, or that users send to all their processes. SIGKILL and SIGSTOP cannot be
+# caught.
 _HARMLESS_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP),
     *(signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2),
@@ -36,16 +37,16 @@ _HARMLESS_SIGNALS = (
 
 
 class OomControls(NamedTuple):
-    """How a shim decides what the kernel kills when memory runs out."""
+    """A shim's controls over what the OOM killer picks."""
 
     score: OomScore
-    group: ShimGroup | None  # None: there is no memory controller.
+    group: ShimGroup | None  # None if there is no memory controller.
 
 
 def become_shim(
     connection: socket.socket, user: TaskIdentity, settings: msg.Configure, cgroups: Cgroups | None
 ) -> tuple[SupervisorConnection, OomControls]:
-    """Give up the supervisor's rights, and set what all processes of tasks inherit. Raises OSError."""
+    """Drop the supervisor's privileges, and set the attributes that all task processes inherit. Raises OSError."""
     connection = _reserve_descriptors(connection)
     os.setsid()
     if cgroups is not None:
@@ -68,7 +69,7 @@ def become_shim(
 
 
 def _reserve_descriptors(connection: socket.socket) -> socket.socket:
-    """Put /dev/null at 0 and at the numbers that processes inherit. Returns the connection with a higher number."""
+    """Open /dev/null on descriptor 0 and the inherited descriptors. Return the connection, moved above them."""
     moved = fcntl.fcntl(connection, fcntl.F_DUPFD_CLOEXEC, INHERITED_DESCRIPTORS.stop)
     connection.close()
     with open(os.devnull, "rb") as null:
@@ -90,8 +91,10 @@ class SupervisorConnection:
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
     def next_assignment(self) -> tuple[shim_msg.Assign, list[int]] | None:
-        """The next assignment and its open files, or None at the end. Late signals for the previous assignment are
-        skipped."""
+        """Wait for the next assignment and its descriptors, or return None if the connection closes.
+
+        Late signals for the previous assignment are discarded.
+        """
         while not self.is_closed:
             if not self.received:
                 self.wait(None)
@@ -108,8 +111,7 @@ class SupervisorConnection:
         writers: Sequence[int] = (),
         exceptional: Sequence[int] = (),
     ) -> list[OutputCopier]:
-        """Wait for a message, for the end of a child, for output, or until one of the other descriptors is ready.
-        Returns the outputs that are readable."""
+        """Wait for a message, a child's exit, output, or any of the other descriptors. Return the readable outputs."""
         sources = [self._wakeup, *(output.fileno() for output in outputs), *readers]
         if not self.is_closed:
             sources.append(self._stream.fileno())
@@ -125,12 +127,12 @@ class SupervisorConnection:
 
     @property
     def is_writable(self) -> bool:
-        """Whether a short message can be sent without waiting."""
+        """Whether a short message can be sent without blocking."""
         _, writable, _ = select.select([], [self._stream], [], 0)
         return bool(writable)
 
     def send(self, message: shim_msg.FromShim) -> None:
-        """Send a message, and wait until the socket has taken it. Does nothing if the supervisor is gone."""
+        """Send a message, blocking until the socket accepts it. Does nothing if the supervisor is gone."""
         self._stream.send(msg.encode(message))
         with contextlib.suppress(OSError):
             self._stream.flush()

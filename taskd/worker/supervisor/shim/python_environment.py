@@ -1,7 +1,7 @@
-"""Gives an attempt the environment of its project. This runs in the shim, as the user of the task.
+"""Provides an attempt with its project's environment. Runs in the shim, as the task's user.
 
-An environment serves one attempt at a time, because the project's own packages are installed from that attempt's
-directory. The next attempt with the same owner and versions uses it again, unless its files have changed. See
+An environment serves one attempt at a time, because the project's local packages are installed from that attempt's
+directory. The next attempt with the same owner and versions reuses it, unless its files have changed. See
 docs/decisions/0071-project-environments.md.
 """
 
@@ -28,7 +28,7 @@ from taskd.worker.supervisor.shim_messages import SetupStep
 from taskd.worker.supervisor.workdirs import remove_contents
 
 SLOW_BUILD_CPU_S = 10.0  # A project that takes longer to build gets a warning. One without extensions takes 1 to 3 s.
-# The variables by which build plugins take the version that they would otherwise ask git for.
+# Variables from which build plugins read the version that they would otherwise get from git.
 VERSION_VARIABLES = (
     "SETUPTOOLS_SCM_PRETEND_VERSION",  # also for hatch-vcs and flit-scm
     "PDM_BUILD_SCM_VERSION",
@@ -40,14 +40,14 @@ _RECORD_BYTES_MAX = 1000
 
 
 class PythonEnvironment:
-    """The environment of one attempt: a virtual environment, one of conda, or both if conda brings no Python.
+    """One attempt's environment: a virtual environment, a conda environment, or both if conda provides no Python.
 
-    It is ours until the attempt ends. Methods raise OSError, NotStarted, and what the host raises.
+    It is locked until the attempt finishes. Methods raise OSError, NotStarted, and anything the host raises.
 
     Args:
         installer: Runs uv in the attempt's copy of the project.
-        pythons: The paths of the worker's Pythons, by minor version.
-        package_list: The directory with the files of environment_archive.py.
+        pythons: The paths of the worker's Python interpreters, by minor version.
+        package_list: The directory containing the files described in environment_archive.py.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class PythonEnvironment:
         self._conda = CondaPrefix(installer, self._place, package_list) if project.glibc else None
 
     def provide(self, search_path: str) -> dict[str, str]:
-        """Install the listed packages and the project's own. Returns the variables that activate the environment.
+        """Install the listed and local packages, and return the variables that activate the environment.
 
         `search_path` is the task's PATH so far.
         """
@@ -71,7 +71,7 @@ class PythonEnvironment:
         checking = SetupStep("installing", "checks its environment")
         installing = SetupStep("installing", f"installs {packages}") if self._project.packages else checking
         self._host.report_step(checking)
-        record = Path(self._place, "record")  # It exists only while no tool is at work.
+        record = Path(self._place, "record")  # Exists only while no tool is modifying the environment.
         description = read_if_possible(str(record), _RECORD_BYTES_MAX)
         is_intact = self._matches(description)
         if is_intact and self._conda is not None:
@@ -93,7 +93,7 @@ class PythonEnvironment:
 
     @property
     def _install_target(self) -> str:
-        """The environment into which uv installs: that of conda if it has a Python, otherwise the virtual one."""
+        """The environment that uv installs into: the conda one if it has a Python, otherwise the virtual one."""
         conda = self._conda
         return conda.path if conda is not None and os.path.exists(f"{conda.path}/bin/python") else self._venv
 
@@ -103,9 +103,9 @@ class PythonEnvironment:
         return bool(self._project.pythons) and self._install_target == self._venv
 
     def _describe(self) -> bytes:
-        """A fingerprint of the installed files, by which a later attempt notices changes.
+        """Return a fingerprint of the installed files, which a later attempt uses to detect changes.
 
-        The project's own packages are left out, because each attempt replaces them.
+        Local packages are excluded, because each attempt replaces them.
         """
         has_own = bool(self._project.local_packages)
         parts: list[object] = [installed_files.describe(self._venv, without_local=has_own)] if self._has_venv else []
@@ -114,13 +114,13 @@ class PythonEnvironment:
         return msgspec.json.encode(parts)
 
     def _matches(self, description: bytes) -> bool:
-        """Whether the installed files still have this fingerprint from `_describe`."""
+        """Whether the installed files still match `fingerprint`."""
         with contextlib.suppress(OSError):
             return bool(description) and description == self._describe()
         return False
 
     def _lock_free_place(self) -> tuple[str, int]:
-        """The first directory for an environment that no other attempt has locked, and its lock."""
+        """Lock the first environment directory that no other attempt holds, and return its path and lock."""
         for number in itertools.count():
             place = f"{self._installer.environments}/{number}"
             os.makedirs(place, 0o700, exist_ok=True)
@@ -130,7 +130,7 @@ class PythonEnvironment:
         raise AssertionError
 
     def _make(self, step: SetupStep) -> bytes:
-        """Make an environment with the listed packages. Returns its description."""
+        """Create an environment with the listed packages, and return its fingerprint."""
         remove_contents(self._place)
         try:
             if self._conda is not None:
@@ -142,20 +142,20 @@ class PythonEnvironment:
             target = self._install_target
             if self._has_venv or self._lists_packages():
                 self._installer.install(step, self._sync_arguments(target))
-            description = self._describe()  # A task can change shared files at any time, so the check comes second.
-            if damaged := installed_files.damaged_packages(target):  # uv does not notice damage in its own cache.
+            description = self._describe()  # Fingerprint before verifying: a task can modify shared files at any time.
+            if damaged := installed_files.damaged_packages(target):  # uv does not detect corruption in its cache.
                 self._installer.forget(step, damaged)
                 self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(damaged)])
                 description = self._describe()
             self._require_same_packages(target)
         except Exception:
-            remove_contents(self._place)  # Otherwise a disk that these files have filled would stay full.
+            remove_contents(self._place)  # Otherwise a disk that these files filled would stay full.
             raise
         self._installer.record_sizes(step, self._place)
         return description
 
     def _require_same_packages(self, target: str) -> None:
-        """Raise NotStarted if the index has supplied a stranger's package under the name of one of the user's."""
+        """Raise NotStarted if the index supplied an unrelated package with the same name as one of the user's."""
         path = Path(self._package_list, environment_archive.MODULES)
         modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
         if names := installed_files.unrelated_packages(target, modules):
@@ -165,7 +165,7 @@ class PythonEnvironment:
             )
 
     def _lists_packages(self) -> bool:
-        """Whether the requirements file names any package, and not just comments and options."""
+        """Whether the requirements file lists any package, and not just comments and options."""
         lines = Path(self._package_list, environment_archive.PACKAGES).read_bytes().splitlines()
         return any(not line.startswith((b"#", b"-")) for line in lines)
 
@@ -188,9 +188,9 @@ class PythonEnvironment:
         self._installer.make_venv(step, [*arguments, self._pythons[present]])
 
     def _add_local_packages(self, venv: str) -> None:
-        """Build the project's own packages. Those that need the same variables share a run of uv."""
+        """Build and install the project's local packages. Those that need the same variables share one uv run."""
         step = SetupStep("installing", "builds the project")
-        # uv leaves this bytecode, and Python would take it for that of a new module of the same size and second.
+        # uv leaves this bytecode behind, and Python would reuse it for a new module with the same size and mtime.
         for bytecode in Path(venv).glob("lib/*/site-packages/__pycache__"):
             remove_contents(str(bytecode))
         installed: list[LocalPackage] = []
@@ -199,7 +199,7 @@ class PythonEnvironment:
         for variables, members in itertools.groupby(self._in_order_of_building(), self._build_variables):
             group = list(members)
             installed += group
-            # uv would keep an earlier build from a directory of the same path, unless its `cache-keys` have changed.
+            # uv would reuse an earlier build from the same path, unless its `cache-keys` have changed.
             again = _reinstall_options([*(package.name for package in group if package.name), *earlier])
             earlier = []
             arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
@@ -212,11 +212,11 @@ class PythonEnvironment:
             )
 
     def _in_order_of_building(self) -> list[LocalPackage]:
-        """A build without isolation comes last, because it may import the project's other packages."""
+        """Sort the local packages so that non-isolated builds, which may import the others, come last."""
         return sorted(self._project.local_packages, key=lambda it: (it.path in self._not_isolated, it.version))
 
     def _build_variables(self, package: LocalPackage) -> dict[str, str]:
-        """The variables for building a local package: its version and, without isolation, the installed packages."""
+        """Return a local package's build variables: its version and, without isolation, the installed packages."""
         variables = dict.fromkeys(VERSION_VARIABLES, package.version) if package.version else {}
         if package.path in self._not_isolated:
             # With --no-build-isolation, uv would not add the package `wheel`, which an older setuptools needs.
@@ -230,25 +230,25 @@ class PythonEnvironment:
         return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
 
     def _requirements_for(self, packages: Sequence[LocalPackage]) -> str:
-        """The path of a new requirements file with these packages."""
+        """Write a requirements file for these packages and return its path."""
         path = Path(self._installer.scratch, "local-packages.txt")
         with path.open("w", encoding="utf-8") as file:
             for package in packages:
                 url = Path(self._installer.root, package.path).as_uri()
-                named = f"{package.name} @ {url}" if package.name else url  # Settings for a build go by the name.
+                named = f"{package.name} @ {url}" if package.name else url  # Build settings are keyed by name.
                 print(f"-e {named}" if package.is_editable else named, file=file)
         return str(path)
 
     def _sync_arguments(self, venv: str, *more_files: str) -> list[str]:
-        """The arguments with which uv installs the listed packages, and those in `more_files`, into an environment.
+        """Return the uv arguments that install the listed packages, plus those in `extra_files`, into `venv`.
 
-        Dependencies are not resolved again, so the overrides of a lock file stay in effect.
+        Dependencies are not resolved again, so a lock file's overrides stay in effect.
         """
         names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
         files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *more_files]
         if self._has_venv:
             arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
-        else:  # `sync` would remove the packages of conda.
+        else:  # `sync` would remove conda's packages.
             arguments = ["pip", "install", "--python", venv, "--no-deps", *(f"--requirements={file}" for file in files)]
         arguments += ["--verify-hashes", "--no-require-hashes"]  # A directory has no hash.
         if self._project.wheelhouse:

@@ -1,10 +1,9 @@
-"""Lists or packs files of an attempt's directory, for `taskd show` and `taskd fetch`.
+"""Lists or packs the files in an attempt's directory, for `taskd show` and `taskd fetch`.
 
-A shim does this in place of running a command. So it has the rights of the task's user, and can read nothing that the
-task could not. It may block: the supervisor ends a reader that makes no progress.
+A shim does this instead of running a command, so it has the task user's permissions and can read nothing that the task
+could not. It may block: the supervisor kills a reader that makes no progress.
 
-`top` is the parent of the attempt's private directory. *Left* files are those that the command has created or changed,
-and has not returned.
+Leftover files are those that the command created or changed but did not return.
 """
 
 from __future__ import annotations
@@ -46,16 +45,16 @@ _decode_request = msgspec.msgpack.Decoder(msg.ReadRequest).decode
 def read_directory(
     supervisor: SupervisorConnection, assignment: shim_msg.Assign, files: list[int]
 ) -> shim_msg.AssignmentEnded:
-    """Answer one request to list or fetch files, by writing FoundFiles to the descriptor `files[0]`.
+    """Serve one request to list or fetch files by writing FoundFiles to the descriptor `files[0]`.
 
-    An archive that is too large for this answer is then sent through a stream.
+    An archive that is too large for the response is then sent over a stream.
     """
     request = _decode_request(assignment.start.command)
     top = assignment.private_top
     supervisor.send(shim_msg.CommandStarting())
     try:
         with open(files[0], "wb") as answer:
-            os.listdir(top)  # If tasks now run as another user, that is an error and not an empty directory.
+            os.listdir(top)  # If tasks now run as another user, fail rather than report no files.
             if request.query.patterns:
                 found, pack = _select(top, request.query)
             else:
@@ -70,7 +69,7 @@ def read_directory(
 
 
 def _list_left_files(top: str, query: FileQuery) -> FoundFiles:
-    """Count the left files, and name the largest and the newest of them."""
+    """Count the leftover files, and list the largest and the newest."""
     found = survey(top, KnownFiles.load(top), query.data_links)
     names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
     largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
@@ -82,17 +81,17 @@ def _list_left_files(top: str, query: FileQuery) -> FoundFiles:
 
 
 def _as_pattern(name: str, query: FileQuery) -> str:
-    """A file's path as the user would pass it to `taskd fetch`: relative to where the command started.
+    """Return a file's path as the user would pass it to `taskd fetch`: relative to where the command started.
 
-    A byte that is not UTF-8 becomes `?`, which matches that byte.
+    A non-UTF-8 byte becomes `?`, which matches that byte.
     """
     return posixpath.relpath(f"/{WORK}/{name}", f"/{WORK}/{query.start}").encode(errors="replace").decode()
 
 
 def _select(top: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
-    """Find the readable files that match the query's patterns. Returns the answer, and the writer of their archive.
+    """Find the readable files that match the query. Return the response and a function that writes their archive.
 
-    A small archive is included in the answer. The caller has to stream a larger one.
+    A small archive is included in the response. The caller must stream a larger one.
     """
     known = KnownFiles.load(top)
     warnings = _about_files_above(top, known, query) if "." in query.patterns else []
@@ -120,7 +119,7 @@ def _select(top: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
 
 
 def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]:
-    """The members that the search has found. A file that cannot be read is left out, with a warning."""
+    """Return the members that the search found, skipping unreadable files with a warning."""
     members = []
     for member in search.members():
         if member.is_file and not os.access(member.path, os.R_OK):
@@ -131,7 +130,7 @@ def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]
 
 
 def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[str]:
-    """A warning if `.` misses left files, because they are above the directory in which the command has started."""
+    """Return a warning if the pattern `.` misses leftover files above the command's starting directory."""
     names = (_as_pattern(name, query) for name in survey(top, known, query.data_links).left)
     above = (name for name in names if name.startswith("../"))
     missed = (split_parents(name) for name in above if not matches(name, query.patterns))
@@ -142,7 +141,8 @@ def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[st
 def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
     """Describe the files that were sent with the task, so that the search skips those that have not changed.
 
-    Otherwise `*` would put old copies over the user's source files. A file that a pattern names exactly is not skipped.
+    Otherwise `*` would overwrite the user's source files with stale copies. A file that a pattern specifies exactly is
+    not skipped.
     """
     states = {f"{WORK}/{name}": state for name, state in known.sent.items()}
     for pattern in (*query.patterns, *expand_braces(query.patterns)):
@@ -152,14 +152,14 @@ def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
 
 
 def _inline(pack: WriteArchive) -> bytes | None:
-    """The compressed archive, unless its headers or a growing file have made it too large."""
+    """Return the compressed archive, or None if its headers or a growing file made it too large to inline."""
     archive = io.BytesIO()
     pack(archive)
     return zlib.compress(archive.getvalue(), wbits=GZIP) if archive.tell() <= INLINE_BYTES_MAX else None
 
 
 def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> None:
-    """Pack each file as it is when its turn comes, as `cp` would copy it. Raises OSError, TaskdError."""
+    """Pack each file in whatever state it is in when read, as `cp` would. Raises OSError or TaskdError."""
     writer = ArchiveWriter(file)
     for member in members:
         with contextlib.suppress(FileNotFoundError):  # The client compares the count.
@@ -181,7 +181,7 @@ def _send(pack: WriteArchive, request: msg.ReadRequest, supervisor: SupervisorCo
 
 
 class _StreamSink:
-    """Writes to a stream at the speed of its reader. Methods raise TaskdError."""
+    """Writes to a stream with backpressure from its reader. Methods raise TaskdError."""
 
     def __init__(self, stream: StreamEnd, supervisor: SupervisorConnection) -> None:
         self._stream = stream

@@ -1,4 +1,4 @@
-"""The last phase of an attempt: uploads its final snapshot and the files that it returns."""
+"""The last phase of an attempt: uploads its final snapshot and its result files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 
 class ResultDelivery:
-    """Each upload first sends `ended`, the report so far, which the supervisor uses if the upload stalls."""
+    """Uploads an attempt's final snapshot and result files.
+
+    Each upload first sends the attempt's result so far, which the supervisor reports if the upload stalls.
+    """
 
     def __init__(
         self,
@@ -50,21 +53,21 @@ class ResultDelivery:
         self._retention = retention
         self.returned_files: ReturnedFiles | None = None
         self._wait_briefly = briefly_for_room(self._wait_for_files)
-        self._reported_reasons: set[str] = set()  # why files had to wait
+        self._reported_reasons: set[str] = set()  # why the upload was delayed
 
     def send_final_snapshot(self, ended: shim_msg.AssignmentEnded) -> None:
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
 
     def send_results(self, ended: shim_msg.AssignmentEnded) -> None:
-        """Upload the files that the task returns. If that fails, a command that has succeeded fails too.
+        """Upload the task's result files. If that fails, an otherwise successful attempt fails.
 
-        A cancel or a timeout does not interrupt this step. The supervisor ends it if it stalls: see delivery.py.
+        A cancel or timeout does not interrupt this step. The supervisor aborts it if it stalls: see delivery.py.
         """
         self._supervisor.send(shim_msg.DeliveryBegan(ended))
         is_success = ended.outcome is Outcome.OK
         copy_id = self._snapshots.result_id(is_success=is_success)
-        # The files of a failed command may be what fills the store's disk, and then no wait is long enough.
+        # A failed command's files may be what is filling the store's disk, in which case waiting never helps.
         wait: Wait = self._wait_for_files if is_success else self._wait_briefly
         try:
             found = self._staging.find_results(self._warnings.add, status=self._processes.status)
@@ -87,11 +90,11 @@ class ResultDelivery:
         return f"taskd fetch {self._config.start.task} {shlex.join(self._config.transfer.fetch)} --attempt {attempt}"
 
     def _report_delivery(self, progress: DeliveryProgress) -> None:
-        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
+        if self._supervisor.is_writable:  # Never block the upload on a supervisor that is not reading.
             self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
 
     def _wait_for_files(self, error: TaskdError) -> None:
-        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        """Pause because the results cannot be stored right now. Raises Interrupted."""
         reason = error.message
         if reason not in self._reported_reasons:
             self._reported_reasons.add(reason)

@@ -1,7 +1,7 @@
-"""Prepares the directory of an attempt with `resume`: the state of earlier attempts, and the sent files over it.
+"""Prepares a `resume` attempt's directory: the state from earlier attempts, overlaid with the sent files.
 
-The *top* is the parent of the private directory. Its *history* records which files were sent, and which paths the top
-has had in earlier attempts.
+The sandbox root is the parent of the scratch directory. Its history records which files were sent, and which paths the
+root had in earlier attempts.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SYNCED_TYPES = (stat.S_IFREG, stat.S_IFDIR)  # Opening a pipe would block.
 
 
 class ResumedDirectory:
-    """The directory of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises."""
+    """The directory of one `resume` attempt. Methods raise OSError, TaskdError, and anything `on_bytes` raises."""
 
     def __init__(
         self, directory: AttemptDirectory, transfer: FileTransfer, stored: StoredFiles, fence: str, on_bytes: OnBytes
@@ -65,13 +65,13 @@ class ResumedDirectory:
         self.former_paths = FormerPaths(directory.top, self.index.history.tops[-TOPS_MAX:])
 
     def fill(self, staging: Staging) -> None:
-        """Restore the state of earlier attempts if necessary, merge the sent files into it, and save the history.
+        """Restore the state from earlier attempts if necessary, merge the sent files into it, and save the history.
 
-        The plan's kind says where that state is: in a "copy" to restore, already in the directory, or nowhere, if the
-        task starts from the "beginning".
+        The plan's kind says where that state is: in a snapshot to restore ("copy"), already in the directory, or
+        nowhere ("beginning").
 
-        The sent files are first unpacked elsewhere, because the task may have its own versions of them. Afterwards
-        `staging` knows which files are still as they were sent.
+        The sent files are first unpacked elsewhere, because the task may have modified its versions of them. Afterward,
+        `staging` knows which files are unchanged since they were sent.
         """
         top = self._directory.top
         history = self.index.history
@@ -82,7 +82,7 @@ class ResumedDirectory:
         sent = SentFiles(top, unpacked, history, self._on_bytes)
         if self._plan.kind == "copy":
             self._restore_copy(staging, sent)
-        if self.is_replaced:  # A link is in place of the private directory, and may lead to another attempt's files.
+        if self.is_replaced:  # The scratch directory is a symlink, which may lead to another attempt's files.
             raise ProtocolError("its directory is a link")
         if self._plan.kind == "beginning":
             sent.move_all()
@@ -94,12 +94,12 @@ class ResumedDirectory:
             )
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
-        # These names are relative to the top, so a name without a slash is not inside the private directory.
+        # These names are relative to the sandbox root, so one without a slash is outside the scratch directory.
         unchanged = [_in_work(name) for name in sent.unchanged() if b"/" in name]
         staging.set_sent(unchanged, applied=[_in_work(name) for name in history.sent])
         other_tops = [other for other in history.tops if other != os.fsencode(top)]
         history.tops = [*other_tops, os.fsencode(top)][-TOPS_MAX:]
-        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # The history says that they are there.
+        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # Sync before the history lists them.
         self._save_history()
         if sent.withheld:
             task = short_id(task_of_fence(self.index.fence))
@@ -111,7 +111,7 @@ class ResumedDirectory:
             self._remarks.append(f"Your changes apply to {self._listed(sent.updated)}")
 
     def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
-        """The times for one path of `--data`, which is `unpacked` in the cache. Call this after `fill`."""
+        """Return the timestamps for one `--data` path, whose cache location is `unpacked`. Call this after `fill`."""
         versions = self.index.history.data
         if link not in versions or versions[link].parts != parts:
             newest_output_ns = cache(self._newest_output_ns)
@@ -120,7 +120,7 @@ class ResumedDirectory:
         return versions[link]
 
     def _newest_output_ns(self) -> int:
-        """The latest modification time of the files that the task has written."""
+        """Return the latest mtime of the files that the task has written."""
         sent = self.index.history.sent
         files = (
             (name, status) for name, status in walk(os.fsencode(self._directory.top)) if stat.S_ISREG(status.st_mode)
@@ -129,7 +129,7 @@ class ResumedDirectory:
         return max((status.st_mtime_ns for status in written), default=0)
 
     def mark_dirty(self) -> None:
-        """Durably remove the marker of `mark_clean`, because the command is about to start."""
+        """Durably remove the `mark_clean` marker before the command starts."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(marker := f"{self._directory.top}/{CLEAN}")
             make_durable([marker])
@@ -137,7 +137,7 @@ class ResumedDirectory:
     def mark_clean(self) -> None:
         """Sync the directory and then create a marker, so that the directory is trusted after a reboot.
 
-        Raises nothing. Without the marker, a recent snapshot may be preferred.
+        Best effort: without the marker, a recent snapshot may be preferred.
         """
         top = self._directory.top
         with contextlib.suppress(OSError):
@@ -148,9 +148,9 @@ class ResumedDirectory:
             make_durable([f"{top}/{CLEAN}"])
 
     def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
-        """The state of each link to data and each file that the installation has made, by its name below the top.
+        """Return the state of each data symlink and installer-created file, by name relative to the sandbox root.
 
-        `known` is `KnownFiles.sent`, which has the installed files as well as those that the user has sent.
+        `known` is `KnownFiles.sent`, which includes installed files as well as those that the user sent.
         """
         found = {}
         for name in (*known, *self._transfer.data):
@@ -165,7 +165,7 @@ class ResumedDirectory:
         return found
 
     def origin(self) -> AttemptOrigin:
-        """Describe for the user from which state the attempt starts. Call this after the former paths are linked."""
+        """Describe for the user what the attempt resumes from. Call this after the former paths are linked."""
         remarks = list(self._remarks)
         if self._previous_top != self._directory.top:
             fate = "leads there" if self.former_paths.leads_here(f"{self._previous_top}/{WORK}") else "cannot be used"
@@ -178,7 +178,7 @@ class ResumedDirectory:
         return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.uncopied_s).bounded()
 
     def moved_warning(self) -> str:
-        """The warning if the directory has another real path than in the previous attempt; otherwise empty."""
+        """Return a warning if the directory's real path changed since the previous attempt, otherwise ""."""
         if self._previous_top == self._directory.top:
             return ""
         return (
@@ -193,7 +193,7 @@ class ResumedDirectory:
         return os.path.islink(self._directory.work)
 
     def _restore_copy(self, staging: Staging, sent: SentFiles) -> None:
-        """Replace the empty private directory with the state in the copy of an earlier attempt."""
+        """Replace the empty scratch directory with an earlier attempt's snapshot."""
         staging.require_bytes(restored_bytes(self.index))
         os.rmdir(self._directory.work)
         pack_descriptors = self._stored.copy[1:]  # The first descriptor is the index.
@@ -201,21 +201,18 @@ class ResumedDirectory:
         restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
 
     def _listed(self, names: Sequence[bytes]) -> str:
-        """Some of these names, relative to the command's working directory."""
+        """Format a short list of these names, relative to the command's working directory."""
         start = f"/{self._transfer.directory}"
         return short_list(sorted(encodable(os.path.relpath(f"/{_in_work(name)}", start)) for name in names), NAMED_MAX)
 
     def _save_history(self) -> None:
-        """Write the history into the top, for an attempt that continues there."""
+        """Write the history to the sandbox root, for a later attempt that resumes there."""
         path = f"{self._directory.top}/{HISTORY}"
         replace_file(path, Header(HISTORY, 0o600), [msgspec.msgpack.encode(self.index.history)])
         make_durable([path])
 
     def _load_history(self) -> None:
-        """Read the history that an earlier attempt saved in the top.
-
-        If that fails, the history of the copy stays in use.
-        """
+        """Load the history that an earlier attempt saved in the sandbox root. On failure, keep the snapshot's."""
         path = f"{self._directory.top}/{HISTORY}"
         with contextlib.suppress(OSError, ValueError, ProtocolError), open(os.open(path, OPEN_REGULAR), "rb") as file:
             self.index.history = msgspec.msgpack.decode(_read_whole(file.fileno()), type=DirectoryHistory)
@@ -229,5 +226,5 @@ def _read_whole(descriptor: int) -> bytes:
 
 
 def _in_work(name: bytes) -> str:
-    """Convert a name relative to the top into one relative to the private directory."""
+    """Convert a name relative to the sandbox root to one relative to the scratch directory."""
     return os.fsdecode(name).removeprefix(f"{WORK}/")

@@ -1,4 +1,4 @@
-"""Decides whether the private directory of an attempt is kept, and summarizes the files left in it."""
+"""Decides whether an attempt's scratch directory is retained, and summarizes its leftover files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from taskd.worker.supervisor.workdirs import remove_contents
 
 
 class DirectoryRetention:
-    """Tracks the known files of the private directory, and keeps or discards it at the end."""
+    """Tracks the known files in the scratch directory, and retains or discards it when the attempt finishes."""
 
     def __init__(
         self, supervisor: SupervisorConnection, config: AttemptConfig, processes: Descendants, staging: Staging
@@ -29,9 +29,9 @@ class DirectoryRetention:
         self._config = config
         self._processes = processes
         self._staging = staging
-        self.may_keep = False  # True: the command has started in a private directory that can be kept.
+        self.may_keep = False  # The command started in a scratch directory that can be retained.
         self.known_files = KnownFiles()
-        self._initial_checksum: int | None = None  # of a directory with `resume`, as `taskd exec` has found it
+        self._initial_checksum: int | None = None  # of a `resume` directory, before `taskd exec` ran
         self._results_bytes = 0
 
     def on_files_placed(self) -> None:
@@ -40,7 +40,7 @@ class DirectoryRetention:
             self._adopt_earlier_directory()
 
     def on_command_starting(self, *, is_private: bool) -> None:
-        """`is_private` is true if the command runs in the private directory."""
+        """Record whether the directory can be retained, which requires that the command runs in it."""
         self.may_keep = is_private and bool(self._config.start.directory)
 
     def on_results_returned(self, size_bytes: int) -> None:
@@ -48,17 +48,18 @@ class DirectoryRetention:
         self._results_bytes = size_bytes
 
     def record_known_files(self) -> None:
-        """Save which files are not new, so that readers of the directory can tell even after a power cut."""
+        """Persist the known files, so that readers can identify the new ones even after a power loss."""
         if self.may_keep and (self.known_files.sent or self.known_files.returned):
-            with contextlib.suppress(OSError):  # All files count as new then.
+            with contextlib.suppress(OSError):  # On failure, all files count as new.
                 self.known_files.save(self._config.directory.top)
 
     def keep_or_discard(
         self, ended: shim_msg.AssignmentEnded, *, has_resumed: bool, lacks_room: bool
     ) -> shim_msg.AssignmentEnded:
-        """Keep or discard the private directory, and return `ended` with the details added.
+        """Retain or discard the scratch directory, and return `result` with the details added.
 
-        The directory is kept if the command ran there and has left files, has not succeeded, or is a guest.
+        The directory is retained if the command ran there and left files behind, did not succeed, or is an exec
+        session.
         """
         top = self._config.directory.top
         if self.may_keep and self._processes.first_pid:
@@ -72,7 +73,7 @@ class DirectoryRetention:
                 )
                 return replace(ended, report=report, kept=found.usage)
         is_own = self._config.start.directory and self._config.start.owns_directory(has_resumed=has_resumed)
-        if is_own and not lacks_room:  # Otherwise the supervisor removes it, after it has seen the full disk.
+        if is_own and not lacks_room:  # Otherwise the supervisor removes it after seeing the full disk.
             self._config.directory.give_up_top()
         report = replace(
             ended.report, has_changed_no_file=self._config.start.is_guest and self._config.assignment.is_resumable
@@ -80,12 +81,12 @@ class DirectoryRetention:
         return replace(ended, report=report, free_bytes_needed=self._staging.free_bytes_needed, lacks_room=lacks_room)
 
     def _keep_directory(self, found: DirectorySurvey) -> LeftFiles:
-        """Prepare the private directory for being kept, and return a summary of its left files.
+        """Prepare the scratch directory for retention, and return a summary of its leftover files.
 
-        They are notable if the user may miss them: a pattern of files to return has matched nothing, or more bytes stay
-        here than were returned.
+        They are significant if the user may miss them: a fetch pattern matched nothing, or more bytes remain here than
+        were returned.
         """
-        remove_contents(self._config.directory.path)  # TMPDIR must not take the room that the private directory needs.
+        remove_contents(self._config.directory.path)  # Free the space taken by TMPDIR.
         self.record_known_files()
         may_be_missed = not self._staging.has_matched_all or found.left_bytes > self._results_bytes
         is_notable = bool(found.left) and may_be_missed and not self._config.start.is_guest
@@ -93,7 +94,7 @@ class DirectoryRetention:
         return LeftFiles(len(found.left), found.left_bytes, largest_bytes, is_notable)
 
     def _adopt_earlier_directory(self) -> None:
-        """For a guest: add the known files of the earlier attempt, and take the checksum that shows later changes."""
+        """For an exec session: load the earlier attempt's known files, and take a checksum to detect changes."""
         earlier = KnownFiles.load(self._config.directory.top)
         self.known_files = replace(earlier, sent=earlier.sent | self.known_files.sent)
         if self._config.assignment.is_resumable:
@@ -105,5 +106,5 @@ class DirectoryRetention:
         return None
 
     def _is_directory_unchanged(self) -> bool:
-        """Whether this is a guest that has changed nothing in the directory of a task with `resume`."""
+        """Whether this is an exec session that changed nothing in a `resume` task's directory."""
         return self._initial_checksum is not None and self._initial_checksum == self._directory_checksum()

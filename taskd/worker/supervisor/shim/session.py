@@ -1,4 +1,4 @@
-"""What one client is connected to inside an attempt: a terminal, a process with pipes, or the task's port."""
+"""One client's session inside an attempt: a terminal, a process with pipes, or the task's port."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from taskd.util.system.programs import exit_code_of_status
 from taskd.worker.supervisor import process_tree
 
 HEARTBEAT_S = 0.5  # The shim wakes at least once a second.
-DETACHED_S_MAX = 300.0  # A terminal without a client is hung up after this time.
+DETACHED_S_MAX = 300.0  # A terminal with no client attached is hung up after this long.
 
 
 class AttemptSession:
-    """Copies between a stream and descriptors of the attempt, and never blocks. It owns the descriptors.
+    """Relays data between a stream and descriptors in the attempt, without blocking. Owns the descriptors.
 
-    A terminal outlives its stream, and its program then waits until a client attaches again. Other sessions end with
-    their stream, because nobody knows which bytes were lost.
+    A terminal outlives its stream, and its program then waits until a client reattaches. Other sessions close with
+    their stream, because there is no way to tell which bytes were lost.
 
     Args:
-        input_file: Gets the client's data.
-        outputs: The descriptors that are read, each with the kind of its frames. One may be `input_file`.
+        input_file: Receives the client's data.
+        outputs: Maps each descriptor to read to its frame kind. May include `input_file`.
         connection: The socket of `input_file`, if that is a connection to the port.
 
     Attributes:
-        pid: The process whose end ends the session; 0 if there is none.
-        status: Its exit code or its negative signal number, once it has ended.
+        pid: The process whose exit finishes the session, or 0 if there is none.
+        status: Its exit code or negated signal number, once it has exited.
     """
 
     def __init__(self, input_file: int, outputs: dict[int, FrameKind], connection: socket.socket | None = None) -> None:
@@ -50,29 +50,26 @@ class AttemptSession:
         self._open_files = {input_file, *outputs}
         self._input_buffer = bytearray()
         self._has_input_ended = False
-        self._has_sent_all = False  # The client closes the stream then, so that no reset can overtake the last frames.
+        self._has_sent_all = False  # The client then closes the stream, so that no reset can overtake the last frames.
         for file in self._open_files:
             os.set_blocking(file, False)
 
     def attach(self, stream: StreamEnd) -> None:
-        """Use this stream from now on."""
+        """Switch to a new client stream, closing the previous one."""
         if self._stream is not None:
             self._stream.close()
         self._stream = stream
         self._has_sent_all = False
 
     def resize(self, rows: int, columns: int) -> None:
-        """Set the size of the terminal, and make its program draw the screen again."""
+        """Set the terminal size, and make its program redraw the screen."""
         with contextlib.suppress(OSError, struct.error):
             fcntl.ioctl(self._input, termios.TIOCSWINSZ, struct.pack("4H", rows, columns, 0, 0))
             if (group := os.tcgetpgrp(self._input)) > 0:
                 os.killpg(group, signal.SIGWINCH)
 
     def add_descriptors(self, readers: list[int], writers: list[int]) -> None:
-        """Add the descriptors that the shim should watch for this session.
-
-        A source is left out while its buffer is full.
-        """
+        """Add the descriptors that the shim should watch for this session, omitting sources whose buffer is full."""
         stream = self._stream
         if self._input_buffer:
             writers.append(self._input)
@@ -85,9 +82,9 @@ class AttemptSession:
                 readers += self._outputs
 
     def advance(self) -> None:
-        """Move the bytes that can be moved now, in both directions.
+        """Relay as much data as possible in both directions without blocking.
 
-        Close the session once its client is gone for good.
+        Closes the session once its client is permanently gone.
         """
         stream = self._stream
         if stream is not None:
@@ -115,12 +112,12 @@ class AttemptSession:
         if len(self._input_buffer) < BUFFER_BYTES_MAX:
             for kind, data in stream.receive():
                 self._on_frame(kind, data)
-        elif stream.has_write_failed:  # While we do not read, nothing else shows that the client is gone.
+        elif stream.has_write_failed:  # While we are not reading, this is the only sign that the client is gone.
             stream.close()
             self._input_buffer.clear()
 
     def _send_heartbeat(self, stream: StreamEnd) -> None:
-        """Send an empty frame regularly, so that the client can tell a silent program from a broken connection."""
+        """Send an empty frame if one is due, so that the client can tell a silent program from a broken connection."""
         if time.monotonic() > self._heartbeat_at and not (stream.is_full or self._has_sent_all):
             self._heartbeat_at = time.monotonic() + HEARTBEAT_S
             stream.send(FrameKind.DATA)
@@ -136,7 +133,7 @@ class AttemptSession:
                 self.resize(size["rows"], size["columns"])
 
     def interrupt(self, message: str) -> None:
-        """Kill the process with all that it has started, and tell the client why."""
+        """Kill the session's process and its descendants, and send `message` to the client."""
         if self.pid and self.status is None:
             pids = [pid for pid in process_tree.descendants() if self._owns_process(pid)]
             process_tree.signal_groups(pids, signal.SIGKILL)
@@ -145,7 +142,7 @@ class AttemptSession:
             self.close()
 
     def refuse(self, message: str) -> None:
-        """Send a last frame, so that the client does not take the end for a broken connection."""
+        """Send a final REFUSED frame, so that the client does not mistake the close for a broken connection."""
         if self._stream is not None and not self._has_sent_all:
             self._stream.send_json(FrameKind.REFUSED, message=message, exit_code=128 + signal.SIGKILL)
         self._outputs = {}
@@ -173,10 +170,7 @@ class AttemptSession:
         return False
 
     def _write_input(self) -> None:
-        """Write as much of the client's data as the program accepts now.
-
-        After the last byte, pass on the client's EOF.
-        """
+        """Write as much of the client's data as the program accepts, and forward EOF after the last byte."""
         try:
             if self._input_buffer:
                 del self._input_buffer[: os.write(self._input, self._input_buffer)]
@@ -199,9 +193,9 @@ class AttemptSession:
             os.close(self._input)
 
     def _read_outputs(self, stream: StreamEnd) -> None:
-        """Send the program's output to the client, followed by EOF or the exit code once all outputs have ended.
+        """Send the program's output to the client, followed by EOF or the exit code once all outputs are closed.
 
-        While the process runs, each call reads one chunk per output. After its end, the outputs are drained.
+        While the process runs, each call reads one chunk per output. After it exits, the outputs are drained.
         """
         has_ended = self.status is not None
         for file, kind in list(self._outputs.items()):
@@ -209,14 +203,14 @@ class AttemptSession:
                 try:
                     data = os.read(file, CHUNK_BYTES)
                 except BlockingIOError:
-                    if has_ended:  # A process in the background may keep the output open for ever.
+                    if has_ended:  # A background process may keep the output open forever.
                         del self._outputs[file]
                     break
                 except OSError:
                     if self._port_connection is not None:  # The client gets no EOF, and so resets its connection too.
                         self.close()
                         return
-                    data = b""  # A terminal reports its end as an error.
+                    data = b""  # A terminal reports EOF as an error.
                 if not data:
                     del self._outputs[file]
                     break

@@ -1,4 +1,4 @@
-"""The streams into one attempt, in its shim: accepts them, and starts what each client asks for."""
+"""Accepts client streams into an attempt from its shim, and opens the session that each client requests."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from taskd.worker.supervisor.shim.session import AttemptSession
 
 SESSIONS_MAX = 200  # Each has up to four descriptors, and a shim has 1024.
 OPEN_TIMEOUT_S = 30.0
-PORT_TIMEOUT_S = 0.1  # On loopback, a connection takes longer only if the program accepts none.
+PORT_TIMEOUT_S = 0.1  # On loopback, connecting takes longer only if the program is not accepting connections.
 _LISTEN = b"0A"  # the state of a listening socket in /proc/net/tcp
-IUTF8 = 0o40000  # The terminal erases whole characters of UTF-8. The module termios lacks this flag.
+IUTF8 = 0o40000  # Makes the terminal erase whole UTF-8 characters. Missing from the termios module.
 
 StartCommand = Callable[[Sequence[str], dict[str, str], Sequence[int]], int]
-"""Starts a further process of the attempt, with more variables and with its descriptors. Raises NotStarted."""
+"""Starts another process in the attempt, given argv, extra variables and descriptors. Raises NotStarted."""
 
 
 class OpenRequest(Struct, frozen=True):
-    """The content of the frame OPEN.
+    """The payload of an OPEN frame.
 
     Attributes:
-        kind: "terminal" starts `argv` on a new terminal with this `name`, unless there is one. "attach" needs a
-            terminal that is there. "process" starts `argv` with pipes. "port" connects to the port of the task, and
-            "describe" only asks for that port, which is 0 until a program listens on it.
+        kind: "terminal" starts `argv` on a new terminal called `name`, unless it already exists. "attach" requires an
+            existing terminal. "process" starts `argv` with pipes. "port" connects to the task's port, and "describe"
+            only queries that port, which is 0 until a program listens on it.
         argv: Empty for a shell.
-        term: The variable TERM of the client.
-        port: Another port than the one that the task was given.
+        term: The client's TERM variable.
+        port: Overrides the port that the task was assigned.
     """
 
     kind: Literal["terminal", "attach", "process", "port", "describe"]
@@ -55,12 +55,12 @@ _decode_request = msgspec.json.Decoder(OpenRequest).decode
 
 
 class Sessions:
-    """All sessions of one attempt.
+    """All client sessions of one attempt.
 
     Attributes:
-        port: The port of the task; 0 if it has none.
+        port: The task's port, or 0 if it has none.
         start_command: Set once the task's command has started.
-        task_terminal: The end of the task's own terminal for its command, and its TERM, once a client has attached.
+        task_terminal: The command's end of the task's terminal and its TERM value, once a client has attached.
     """
 
     def __init__(self, *, has_terminal: bool) -> None:
@@ -68,7 +68,7 @@ class Sessions:
         self.start_command: StartCommand | None = None
         self.task_terminal: tuple[int, str] | None = None
         self._awaits_terminal = has_terminal
-        self._handshake_deadlines: dict[StreamEnd, float] = {}  # the streams without a session, each with its deadline
+        self._handshake_deadlines: dict[StreamEnd, float] = {}  # streams that have no session yet
         self._sessions: list[AttemptSession] = []
         self._terminals: dict[str, AttemptSession] = {}
 
@@ -82,7 +82,7 @@ class Sessions:
     def connect(self, message: EnterProcess) -> None:
         """Connect to a client's stream, which then has OPEN_TIMEOUT_S to send its request.
 
-        Nothing happens after an error, or if too many streams are waiting. The client then tries again.
+        Does nothing on error or if too many streams are waiting; the client then retries.
         """
         if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
@@ -96,7 +96,7 @@ class Sessions:
             self.port = probe.getsockname()[1]
 
     def descriptors(self) -> tuple[list[int], list[int]]:
-        """The descriptors for which `advance` waits: to read, and to write."""
+        """Return the (readers, writers) descriptors to wait on before the next `advance`."""
         readers = [stream.fileno() for stream in self._handshake_deadlines]
         writers: list[int] = []
         for session in self._sessions:
@@ -104,7 +104,7 @@ class Sessions:
         return readers, writers
 
     def advance(self) -> None:
-        """Answer new clients, drop those that are overdue, and move the data of all sessions, without blocking.
+        """Respond to new clients, drop overdue ones, and relay the data of all sessions, without blocking.
 
         Call this after each wait, and at least once a second.
         """
@@ -136,7 +136,7 @@ class Sessions:
                 session.status = status
 
     def on_task_ended(self) -> None:
-        """Kill the processes that clients have started. The sessions continue until their last output is sent."""
+        """Kill the processes started by clients. The sessions stay open until their remaining output is sent."""
         self.start_command = None
         for session in self._sessions:
             if session is not self._terminals.get(TASK_TERMINAL):
@@ -159,9 +159,9 @@ class Sessions:
     # -- Opening -------------------------------------------------------------------------------------------------------
 
     def _answer(self, stream: StreamEnd, content: bytes) -> None:
-        """Answer a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
+        """Respond to a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
 
-        A stream without a session stays in `_handshake_deadlines`, until the client has read the answer and closed it.
+        A stream without a session stays in `_handshake_deadlines` until the client reads the response and closes it.
         """
         try:
             request = _decode_request(content)
@@ -198,9 +198,9 @@ class Sessions:
         return session
 
     def _open_terminal(self, request: OpenRequest) -> AttemptSession:
-        """Create a pseudo-terminal, and start the requested program on it.
+        """Create a pseudo-terminal and start the requested program on it.
 
-        The task's own terminal waits for its command.
+        The task's terminal is instead held until its command starts.
         """
         if request.name == TASK_TERMINAL and not self._awaits_terminal:
             raise ValueError("the task has no terminal")
@@ -235,7 +235,7 @@ class Sessions:
             reset_at_close(connection, is_wanted=True)
             connection.settimeout(PORT_TIMEOUT_S)
             connection.connect((LOOPBACK, port))
-            # Another user may have listened for only a moment since the check above.
+            # Another user may have started listening since the check above.
             if not _users_at(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
                 raise ValueError("another user has taken the port of the task")
         except (OSError, ValueError):
@@ -244,7 +244,7 @@ class Sessions:
         return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
 
     def _start(self, session: AttemptSession, request: OpenRequest, files: list[int]) -> None:
-        """Start the process of a session with these descriptors, and close them here."""
+        """Start a session's process with `files`, and close the shim's copies of them."""
         try:
             if self.start_command is None:
                 raise ValueError("the task's command is not running: its files or packages may still be on their way")
@@ -260,14 +260,16 @@ class Sessions:
 
 
 def _is_listening(port: int) -> bool:
-    """Whether only this user or root listens. Another user may have taken the port on another address, and must not get
-    the client's data."""
+    """Whether the port has listeners, and all of them belong to this user or root.
+
+    Another user may have bound the port on another address, and must not get the client's data.
+    """
     users = _users_at(port)
     return bool(users) and users <= {0, os.geteuid()}
 
 
 def _users_at(port: int, from_port: int | None = None) -> set[int]:
-    """The users who listen on this port, on any address, or who have a connection to it from `from_port`."""
+    """Return the UIDs that listen on `port`, on any address, or that have a connection to it from `from_port`."""
     local_end = b":%04X" % port
     remote_end = None if from_port is None else b":%04X" % from_port
     users = set()

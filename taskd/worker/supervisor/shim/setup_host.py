@@ -22,11 +22,11 @@ from taskd.worker.supervisor.shim.spawner import ProcessSpawner
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 from taskd.worker.supervisor.shim_messages import out_of_memory
 
-SETUP_POLL_S = 0.1  # Interval between tries to get the lock of a directory of the cache.
+SETUP_POLL_S = 0.1  # Polling interval for the lock of a cache directory.
 
 
 class ShimSetupHost:
-    """Implements `SetupHost`: reports the progress of the setup, and runs its tools."""
+    """Implements `SetupHost`: reports setup progress and runs setup tools."""
 
     def __init__(
         self,
@@ -49,19 +49,19 @@ class ShimSetupHost:
         self._checks = checks
         self._loop = loop
         self._spawner = spawner
-        self._is_in_setup = False  # True once a step of the setup has suspended the time limit
+        self._is_in_setup = False  # True once a setup step has suspended the time limit
         self._tools_deadline = math.inf
-        self._unpacked_bytes = 0  # by the current step of the setup
+        self._unpacked_bytes = 0  # by the current setup step
 
     def report_step(self, step: shim_msg.SetupStep) -> None:
-        """Report a new step of the setup, and suspend the task's time limit, which does not cover the setup."""
+        """Report a new setup step, and suspend the task's time limit, which does not cover setup."""
         self._unpacked_bytes = 0
         self._is_in_setup = True
         self._ending.suspend_timeout()
         self._supervisor.send(step)
 
     def on_unpacked(self, size_bytes: int) -> None:
-        """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt has to end."""
+        """Count unpacked bytes. Once per CHECK_S, report the total and raise Interrupted if the attempt must stop."""
         self._unpacked_bytes += size_bytes
         if time.monotonic() >= self._checks.due_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
@@ -71,7 +71,7 @@ class ShimSetupHost:
         self._warnings.add(text)
 
     def pause(self) -> None:
-        """Wait for a moment during the setup. Raises Interrupted if the attempt has to end."""
+        """Wait briefly during setup. Raises Interrupted if the attempt must stop."""
         self._loop.raise_if_ending(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
@@ -80,9 +80,9 @@ class ShimSetupHost:
     def run_tool(
         self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
     ) -> ToolEnd:
-        """Run a program of the setup, such as uv, and wait for its end. Raises Interrupted, NotStarted.
+        """Run a setup tool, such as uv, and wait for it to exit. Raises Interrupted or NotStarted.
 
-        With `has_limits`, the task's resource limits apply. All tools of an attempt together may take TOOL_S_MAX.
+        With `has_limits`, the task's resource limits apply. All tools of an attempt share a time limit of TOOL_S_MAX.
         """
         tool = Descendants()
         cgroup = self._descriptors.cgroup if has_limits else None
@@ -97,7 +97,7 @@ class ShimSetupHost:
                     self._terminator.fail(out_of_memory(memory_bytes_max), Outcome.OOM)
                 self.pause()
                 tool.reap()
-            self._loop.raise_if_ending()  # The supervisor may have killed the tool together with the control group.
+            self._loop.raise_if_ending()  # The supervisor may have killed the tool along with the cgroup.
         finally:
             self._terminator.kill_all(tool)
         return ToolEnd(tool.status, tool.cpu_s)

@@ -1,4 +1,4 @@
-"""For a task with `resume`: restores its directory, and controls the copier that uploads snapshots of it."""
+"""Restores a `resume` task's directory, and controls the snapshotter that uploads snapshots of it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 
 class AttemptSnapshots:
-    """The snapshots of one attempt. Unless `restore` is called, the task has no `resume` and nothing happens."""
+    """Manages one attempt's snapshots. A no-op unless `restore` is called, which happens only for `resume` tasks."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class AttemptSnapshots:
         self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
 
     def start(self, known_files: KnownFiles) -> None:
-        """Link the former paths and start the copier, once the files are in place. Raises OSError, NotStarted."""
+        """Link the former paths and start the snapshotter, once the files are staged. Raises OSError or NotStarted."""
         if self.resumed is None:
             return
         if path := self.resumed.former_paths.find_in_use():
@@ -96,7 +96,7 @@ class AttemptSnapshots:
         return self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext()
 
     def monitor(self) -> None:
-        """Enforce the copier's limits, check the paths, and report a new copy or problem."""
+        """Enforce the snapshotter's limits, check the paths, and report any new snapshot or problem."""
         if self._copier is None or self._copy_status is None:
             return
         self._copier.check()
@@ -109,9 +109,9 @@ class AttemptSnapshots:
             self._supervisor.send(shim_msg.CopiesChanged(status))
 
     def fail_if_paths_conflict(self) -> None:
-        """Fail an attempt with `resume` if its current path or a former one leads to another directory.
+        """Fail a `resume` attempt if its current path or a former one leads to another directory.
 
-        The program would write its files there, where they would be missed.
+        The program would write its files there, where snapshots would miss them.
         """
         assert self.resumed is not None
         if self.resumed.is_replaced:
@@ -129,9 +129,9 @@ class AttemptSnapshots:
         return error_info("StrayDirectory", f"{text}: remove it, or retry with a --constraint for another machine")
 
     def upload_final(self, outcome: Outcome, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
-        """Stop the copier, and upload a final snapshot for the next attempt. Requires `has_begun`.
+        """Stop the snapshotter, and upload a final snapshot for the next attempt. Requires `has_started`.
 
-        No snapshot is needed after a success. If the upload fails, the attempt only gets a warning.
+        No snapshot is needed after a success. A failed upload only adds a warning.
         """
         assert self.resumed is not None
         assert self._copier is not None
@@ -139,8 +139,8 @@ class AttemptSnapshots:
         self._copier.join()
         if outcome is Outcome.OK or self.is_directory_replaced:
             return
-        self.resumed.mark_clean()  # Before the upload, which never ends if the whole cluster is shutting down.
-        self.monitor()  # The leader has to hear of the last copy of the running program too.
+        self.resumed.mark_clean()  # Before the upload, which never finishes during a cluster-wide shutdown.
+        self.monitor()  # The leader also needs the last snapshot of the running program.
         try:
             self._copier.copy_last(on_progress, wait)
         except (OSError, TaskdError, Interrupted) as error:
@@ -161,10 +161,7 @@ class AttemptSnapshots:
             self.resumed.former_paths.remove()
 
     def _make_copier(self, resumed: ResumedDirectory, known_files: KnownFiles) -> Copier:
-        """Create the copier.
-
-        It pauses the command with the cgroup freezer if there is one, and with signals otherwise.
-        """
+        """Create the snapshotter, which pauses the command with the cgroup freezer or, failing that, with signals."""
         freezer: Freezer = SignalFreezer()
         if self._descriptors.freezer is not None:
             freezer = GroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
@@ -179,7 +176,7 @@ class AttemptSnapshots:
         )
 
     def _announce_origin(self, resumed: ResumedDirectory) -> None:
-        """Tell the supervisor, and the user on stderr, from which earlier state this attempt starts."""
+        """Report what this attempt resumes from, to the supervisor and to the user on stderr."""
         self._copy_status = CopyStatus(resumed.origin())
         self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
         self._output.write_notice(self._copy_status.origin.text)

@@ -1,4 +1,4 @@
-"""Starts processes in the control group and with the OOM score of their attempt."""
+"""Starts processes with their attempt's cgroup and OOM score."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from taskd.worker.supervisor.shim.process import OomControls
 
 
 class ProcessSpawner:
-    """Starts the command, the tools of the setup, and the processes of `taskd exec`."""
+    """Starts the command, setup tools and `taskd exec` processes."""
 
     def __init__(self, config: AttemptConfig, oom: OomControls) -> None:
         self._config = config
@@ -25,7 +25,7 @@ class ProcessSpawner:
         cgroup: int | None,
         program: str = "",
     ) -> int:
-        """Call `command.start_process` with the OOM score of this task, and return the pid. Raises NotStarted."""
+        """Call `command.start_process` with this task's OOM score, and return the PID. Raises NotStarted."""
         if cgroup is None and self._oom.group is not None:
             cgroup = self._oom.group.fd_for_children
         with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):

@@ -1,7 +1,7 @@
-"""The directory of an attempt, and the small files by which a command returns a result, progress and an error.
+"""An attempt's directory, and the small files through which a command reports its result, progress and error.
 
-The task made these files, so they are not trusted: the reader follows no link, does not block on a pipe, and reads only
-a bounded part.
+The task writes these files, so they are untrusted: the reader follows no symlinks, does not block on a FIFO, and reads
+only a bounded amount.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from taskd.protocol.messages import AttemptProgress
 from taskd.util.formats.python_json import standard_json
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, error_type
 
-# This variable has the path of a file with the results of the tasks that the current task waited for.
+# Holds the path of a file with the results of the task's dependencies.
 INPUTS_VARIABLE = "TASKD_INPUTS"
 ERROR_BYTES_MAX = 64 << 10  # The rest of an error is not read.
 PROGRESS_BYTES_MAX = 4096  # Only the end of the progress file is read.
@@ -34,11 +34,11 @@ class Fault(msgspec.Struct):
 
 
 class AttemptDirectory:
-    """The paths of one attempt. The private directory has only the task's files.
+    """The paths of one attempt. The scratch directory contains only the task's files.
 
     Args:
-        path: The empty directory of the shim, for everything that must not outlive the attempt.
-        top: The parent of the private directory, if that may be kept: see files/left_files.py.
+        path: The shim's empty directory, for everything that must not outlive the attempt.
+        sandbox_root: The parent of the scratch directory, if that may be retained: see files/left_files.py.
     """
 
     def __init__(self, path: str, top: str = "") -> None:
@@ -53,24 +53,26 @@ class AttemptDirectory:
         self._progress = f"{path}/progress"
 
     def make(self) -> None:
-        """Make the private directory and TMPDIR. Raises OSError."""
+        """Create the scratch directory and TMPDIR. Raises OSError."""
         with contextlib.suppress(FileExistsError):  # It may be the directory of an earlier attempt.
             os.mkdir(self.work, 0o700)
         os.mkdir(self.tmp, 0o700)
 
     def give_up_top(self) -> None:
-        """Discard the private directory, and the records beside it in `top`.
+        """Discard the scratch directory and the records next to it in the sandbox root.
 
-        It is only moved into the shim's directory, which is emptied later. So deleting many files does not delay the
-        report.
+        The directory is only moved into the shim's directory, which is emptied later, so that deleting many files does
+        not delay the report.
         """
-        with contextlib.suppress(OSError):  # The supervisor starts a helper for whatever stays.
+        with contextlib.suppress(OSError):  # The supervisor starts a helper to remove whatever remains.
             os.rename(self.work, f"{self.path}/{WORK}")
             for name in {RECORD, HISTORY, CLEAN}.intersection(os.listdir(self.top)):
                 os.unlink(f"{self.top}/{name}")
 
     def variables(self) -> dict[str, str]:
-        """The variables by which a command finds its private directory and the small files."""
+        """Return the variables that point a command to its scratch directory and its result, error and progress
+        files.
+        """
         return {
             "TASKD_TASK_DIR": self.work,
             "TASKD_ERROR_FILE": self._error,
@@ -79,21 +81,23 @@ class AttemptDirectory:
         }
 
     def read_result(self, *, has_failed: bool) -> tuple[bytes, ErrorInfo | None]:
-        """The result of a command as JSON, and its error. A command that succeeded has an error only if its result
-        cannot be used. For a command that failed, the error is what it wrote itself."""
+        """Return a command's JSON result and its error.
+
+        A successful command has an error only if its result is unusable. A failed command's error is the one it wrote.
+        """
         result, error = _result(self._result)
         if has_failed:
             error = _error(read_if_possible(self._error, ERROR_BYTES_MAX))
         return result, error
 
     def read_progress(self) -> AttemptProgress | None:
-        """What a running command reports about its progress."""
+        """Return the progress that a running command has written, if any."""
         text = read_if_possible(self._progress, PROGRESS_BYTES_MAX, is_end=True)
         return _progress(text) if text else None
 
 
 def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
-    """The result as JSON, or an error. Line breaks are removed, because the API sends one result per line."""
+    """Return (JSON result, error). Line breaks are removed, because the API sends one result per line."""
     if not os.path.lexists(path):
         return b"", None
     try:
@@ -115,9 +119,9 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
 
 
 def _one_line(text: bytes) -> bytes:
-    """Reformat JSON as one line. Raises ValueError, RecursionError.
+    """Reformat JSON as one line. Raises ValueError or RecursionError.
 
-    Valid JSON only loses its white space, so its numbers keep all their digits. NaN and Infinity become strings.
+    Valid JSON only loses its whitespace, so its numbers keep all their digits. NaN and Infinity become strings.
     """
     try:
         msgspec.json.decode(text)
@@ -148,7 +152,7 @@ def _progress(text: bytes) -> AttemptProgress:
 
 
 def _fraction(word: str) -> float | None:
-    """The value of "0.4", "4/10" or "40%". None for any other word."""
+    """Parse "0.4", "4/10" or "40%". Return None for anything else."""
     try:
         if word.endswith("%"):
             return float(word.removesuffix("%")) / 100
@@ -159,8 +163,7 @@ def _fraction(word: str) -> float | None:
 
 
 def read_if_possible(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:
-    """The first bytes of an untrusted file (`is_end`: the last), without white space around them. Empty after an
-    error."""
+    """Read up to `bytes_max` from the start or end of an untrusted file, stripped of whitespace. Empty on error."""
     try:
         return _read(path, bytes_max, is_end=is_end).strip()
     except OSError:
@@ -168,7 +171,7 @@ def read_if_possible(path: str, bytes_max: int, *, is_end: bool = False) -> byte
 
 
 def _read(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:
-    """The first bytes of a file (`is_end`: the last ones). Raises OSError."""
+    """Read up to `bytes_max` from the start or end of a regular file, without following symlinks. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         status = os.fstat(fd)

@@ -1,6 +1,6 @@
-"""Sets up what a task takes from the worker's cache: unpacked data, and the Python environment of its project.
+"""Sets up what a task needs from the worker's cache: unpacked data and its project's Python environment.
 
-This runs in the shim, as the user of the task, before the command starts.
+Runs in the shim, as the task's user, before the command starts.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from taskd.worker.supervisor.shim_messages import Assign, SetupStep
 
 DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
-# With these variables, a project does not see what somebody has installed into the home directory on the worker.
+# These variables hide packages installed in the home directory on the worker from a project.
 WITHOUT_USER_PACKAGES = {
     "PYTHONNOUSERSITE": "1",
     "R_LIBS_USER": "NULL",
-    # R's files in the home directory often add libraries. Relative names leave only the files of the project.
+    # R's startup files in the home directory often add libraries. Relative names restrict it to the project's files.
     "R_ENVIRON_USER": ".Renviron",
     "R_PROFILE_USER": ".Rprofile",
 }
 
 
 def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
-    """The cached directories that a task needs, each with the sizes of the archives to be unpacked there.
+    """Return the cache directories that a task needs, each with the sizes of the archives to unpack there.
 
-    This is the value of `StartProcess.cached`. `stored` are the task's open files. Raises OSError.
+    This is the value of `StartProcess.cached`. `input_fds` are the task's open files. Raises OSError.
     """
     files = StoredFiles.of(transfer, stored)
     data = list(files.data.values())
@@ -52,7 +52,7 @@ def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, 
 
 
 def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
-    """The keys of `cache_keys`, for a task whose files are not open yet. `data` is `FilesSpec.data_parts`."""
+    """Return the keys of `cache_keys` for a task whose files are not open yet. `data` is `FilesSpec.data_parts`."""
     keys = [_data_key(dict.fromkeys(parts)) for parts in data.values()]
     if project is not None and project.environment:
         keys += [_data_key([project.environment]), _environment_key(data, project), DOWNLOADS]
@@ -68,9 +68,9 @@ def _data_key(parts: Iterable[str]) -> CacheKey:
 
 
 def _environment_key(data: Mapping[str, tuple[str, ...]], project: ProjectSpec) -> CacheKey:
-    """The cache key of a project's environments, made of everything that decides which packages they have.
+    """Return the cache key of a project's environments, derived from everything that determines their packages.
 
-    The versions of local packages are left out, because they can change with each commit.
+    The versions of local packages are excluded, because they can change with each commit.
     """
     wheelhouse = data.get(project.wheelhouse, ())
     paths = [package.path for package in project.local_packages]
@@ -78,7 +78,7 @@ def _environment_key(data: Mapping[str, tuple[str, ...]], project: ProjectSpec) 
 
 
 class TaskSetup:
-    """The setup of one attempt. Methods raise OSError, TaskdError, NotStarted, and what the host raises.
+    """The setup of one attempt. Methods raise OSError, TaskdError, NotStarted, and anything the host raises.
 
     Args:
         directory: The attempt's directory, which already has the task's files.
@@ -114,7 +114,7 @@ class TaskSetup:
             return {}
         with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
             activation = self._provide_environment(project, stored.environment)
-        # As after `conda activate` by hand, the variables of the command come last.
+        # As after a manual `conda activate`, the command's variables take precedence.
         return {name: value for name, value in activation.items() if name not in self._own_variables}
 
     def _link_data(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> None:
@@ -138,7 +138,7 @@ class TaskSetup:
                 path = self._add_to_view(view, link, path, version)
             self._staging.link_data(link, path, version.laid_ns if version else None, is_again=may_have_old_links)
         for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
-            os.chmod(f"{view}/{parent}", 0o500)  # What a program wrote there would be lost.
+            os.chmod(f"{view}/{parent}", 0o500)  # Anything that a program wrote there would be lost.
 
     def _add_to_view(self, view: str, link: str, unpacked: str, version: DataVersion | None) -> str:
         """Hard-link unpacked data into `view`, and return its path there.
@@ -156,9 +156,9 @@ class TaskSetup:
         return path
 
     def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:
-        """Unpack these archives into the cache unless they are there, and return the directory with their files.
+        """Unpack these archives into the cache if necessary, and return the directory containing their files.
 
-        The directory stays until the attempt has ended. `what` names the data in messages.
+        The directory is locked until the attempt finishes. `label` identifies the data in messages.
         """
         cached_path = self._assignment.cached[_data_key(parts)]
         try:

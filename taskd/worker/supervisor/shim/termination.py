@@ -1,7 +1,8 @@
-"""Stops a command as `kill PID` stops its program by hand: the program saves its work while its helpers still run.
+"""Staged SIGTERM: signals a command's main program first, so that it can save its work while its helpers still run.
 
-A command may be a script, a pipeline or a wrapper, so the program is not known. It is taken to be each topmost process
-that catches TERM and is not a shell. See docs/decisions/0117-staged-sigterm.md.
+This mimics a manual `kill PID`. A command may be a script, a pipeline or a wrapper, so the main program is not known.
+It is assumed to be each topmost process that catches SIGTERM and is not a shell. See
+docs/decisions/0117-staged-sigterm.md.
 """
 
 from __future__ import annotations
@@ -17,28 +18,29 @@ from typing import NamedTuple
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim import apptainer
 
-POLL_S = 0.05  # Only a parent is told when a process ends.
-DRAIN_S = 1.0  # After the end of a program, `tee` or `gzip` gets this time to read the rest of its pipe.
+POLL_S = 0.05  # Only a parent is notified when a process exits, so poll.
+DRAIN_S = 1.0  # After a program exits, `tee` or `gzip` gets this long to drain its pipe.
 _SHELLS = re.compile(r"((a|ba|da|k|mk|z|c|tc|bsd-c|fi|ya|po)?sh|busybox)(-static|[-.\d]*)")
-# These catch TERM only to clean up, and die of it.
+# These catch SIGTERM only to clean up, and then die.
 _FILTERS = frozenset({"gzip", "pigz", "bzip2", "xz", "zstd", "sort", "pv"})
-# These would pass TERM on to all helpers of their program too. They end with it anyway. The last two are torchrun.
+# These would forward SIGTERM to all of their program's helpers too. They exit with it anyway. The last two are
+# torchrun.
 _GROUP_LAUNCHERS = frozenset({"timeout", "script", "torchrun", "pt_elastic"})
 
 
 class LivingProcess(NamedTuple):
-    """A living process of a task."""
+    """A running (non-zombie) process of a task."""
 
     parent: int
     group: int  # its process group
     program: str  # the name of its executable file
     name: str  # as `ps` shows it
-    has_handler: bool  # for TERM
+    has_handler: bool  # for SIGTERM
     is_runtime: bool  # of a container
 
     @property
     def catches_term(self) -> bool:
-        """Whether the process may save its work on TERM: it has a handler, and is not a known filter or launcher."""
+        """Whether the process may save its work on SIGTERM: it has a handler and is not a known filter or launcher."""
         return self.has_handler and self.name not in _FILTERS | _GROUP_LAUNCHERS
 
     @property
@@ -47,24 +49,24 @@ class LivingProcess(NamedTuple):
 
 
 class _TermRound(NamedTuple):
-    """The process ids for one round of signals."""
+    """The PIDs involved in one round of signals."""
 
-    programs: set[int]  # the topmost processes that catch TERM, are not shells, and have not had it yet
-    targets: set[int]  # These get TERM now.
-    awaited: set[int]  # The next round follows when these have ended.
-    held: set[int]  # These get TERM in a later round, because their end would remove a container.
+    programs: set[int]  # the topmost non-shell processes that catch SIGTERM and have not received it yet
+    targets: set[int]  # These get SIGTERM now.
+    awaited: set[int]  # The next round starts once these have exited.
+    held: set[int]  # These get SIGTERM in a later round, because their exit would tear down a container.
     runtime: set[int]  # These keep containers running.
 
 
 class Termination:
-    """Sends TERM once to each descendant of this process, in rounds.
+    """Sends SIGTERM once to each descendant of this process, in rounds.
 
     Args:
-        hangs_up: Whether HUP follows when no program is waited for. An interactive shell ignores TERM.
+        should_hang_up: Also send SIGHUP when there is no program to wait for. Interactive shells ignore SIGTERM.
     """
 
     def __init__(self, *, hangs_up: bool) -> None:
-        self.due_at = math.inf  # monotonic; when `advance` has to be called again
+        self.due_at = math.inf  # monotonic; when to call `advance` next
         self._hangs_up = hangs_up
         self._first_processes: set[int] = set()
         self._signalled: set[int] = set()
@@ -77,7 +79,7 @@ class Termination:
         self._send_round(processes, now)
 
     def advance(self, now: float) -> None:
-        """Send the next round, a moment after the processes of the last one have ended."""
+        """Poll the awaited processes, and send the next round shortly after they have all exited."""
         if self._awaited:
             self._awaited = set(filter(process_tree.is_running, self._awaited))
             self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
@@ -85,7 +87,7 @@ class Termination:
             self._send_round(_living_processes(), now)
 
     def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
-        """Send TERM to the next set of processes, and note which must end before the following round."""
+        """Send SIGTERM to the next set of processes, and record which must exit before the following round."""
         plan = _plan_round(processes, self._without_signal(processes))
         self._signalled |= plan.targets
         self._awaited = plan.awaited
@@ -95,7 +97,7 @@ class Termination:
             process_tree.signal_groups(processes, signal.SIGHUP)
 
     def _without_signal(self, processes: Mapping[int, LivingProcess]) -> set[int]:
-        """The processes that still have to get TERM. Those that a handler of TERM has started do not."""
+        """Return the processes that still need SIGTERM, excluding those started by a SIGTERM handler."""
         spared = set(self._signalled)
         for pid, process in processes.items():
             if pid not in self._first_processes and process.parent in spared:
@@ -104,7 +106,7 @@ class Termination:
 
 
 def _living_processes() -> dict[int, LivingProcess]:
-    """All descendants of this process except zombies, by process id. Parents come first."""
+    """Return all non-zombie descendants of this process by PID, parents first."""
     return {
         pid: LivingProcess(
             parent=process_tree.parent_of(pid),
@@ -120,7 +122,7 @@ def _living_processes() -> dict[int, LivingProcess]:
 
 
 def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _TermRound:
-    """Choose the targets of TERM: the programs with their ancestors, or nearly all processes if no program is left."""
+    """Choose the SIGTERM targets: the main programs and their ancestors, or nearly everything if none is left."""
     runtime = _container_runtime(processes)
     waiting = without_signal - runtime
     catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
@@ -131,35 +133,35 @@ def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]
         targets = (waiting - launchers) & (programs | ancestors)
         awaited = programs
     else:
-        # A shell runs its trap only after its current command has ended, so that command needs TERM too. Only the
-        # readers of the shell's output, such as `tee`, are spared until the trap has run.
+        # A shell runs its trap only after its current command exits, so that command needs SIGTERM too. Only readers of
+        # the shell's output, such as `tee`, are spared until the trap has run.
         targets = waiting - _readers_of(catchers, waiting - catchers)
         awaited = catchers if targets != waiting else set()
 
-    # A container is removed when its first process ends. So that process waits while a program below it saves.
+    # A container is torn down when its init process exits, so hold that process while a program below it saves.
     first_of = _first_processes_above(programs or catchers, runtime, processes)
     held = set(first_of.values())
     if held and not programs:
         awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
     held |= _parents_of_groups(held, processes) - runtime
     targets -= held
-    targets -= launchers & _all_ancestors(runtime, processes)  # They would pass TERM on to the image's server.
+    targets -= launchers & _all_ancestors(runtime, processes)  # They would forward SIGTERM to the image server.
     return _TermRound(programs, targets, awaited, held, runtime)
 
 
 def _send_term(plan: _TermRound, processes: Mapping[int, LivingProcess]) -> None:
-    """Stop the held shells, send TERM to the targets, and let all other stopped processes continue."""
-    # A shell would go on to its next command. Any other parent may have to read the program's output, or answer it.
+    """Stop the held shells, send SIGTERM to the targets, and resume all other stopped processes."""
+    # A shell would move on to its next command. Any other parent may need to read or respond to the program.
     stopped = {pid for pid in plan.held if processes[pid].is_shell}
     _signal_each(stopped, signal.SIGSTOP)
     if not plan.programs and len(plan.targets) == len(processes):
         process_tree.signal_groups(processes, signal.SIGTERM)
     else:
-        # Parents come first, so that no script goes on to its next command.
+        # Signal parents first, so that no script moves on to its next command.
         _signal_each([pid for pid in processes if pid in plan.targets], signal.SIGTERM)
-    # A stopped process would not handle TERM.
+    # A stopped process would not handle SIGTERM.
     if plan.held:
-        _signal_each(processes.keys() - stopped - plan.runtime, signal.SIGCONT)  # The runtime would pass CONT on.
+        _signal_each(processes.keys() - stopped - plan.runtime, signal.SIGCONT)  # The runtime would forward SIGCONT.
     else:
         process_tree.signal_groups(processes, signal.SIGCONT)
 
@@ -171,7 +173,7 @@ def _signal_each(pids: Collection[int], number: int) -> None:
 
 
 def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
-    """The processes that keep containers running. They need no TERM, because they end with the container's processes.
+    """Return the processes that keep containers running. They need no SIGTERM, since they exit with the container.
 
     The runtime of a container that is still starting is not included.
     """
@@ -183,7 +185,7 @@ def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
 
 
 def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping[int, LivingProcess]) -> dict[int, int]:
-    """For each of these processes that is below the first process of a container: that first process."""
+    """Map each of `pids` that descends from a container's init process to that init process."""
     first_of = {}
     for pid in pids:
         for ancestor in _ancestors(pid, processes):
@@ -193,9 +195,9 @@ def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping
 
 
 def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
-    """The ancestors whose end would orphan a process group above these processes, such as the group of `timeout`.
+    """Return the ancestors whose exit would orphan a process group above `pids`, such as the group of `timeout`.
 
-    The kernel sends HUP to all members of an orphaned group if one of them is stopped.
+    The kernel sends SIGHUP to all members of an orphaned group if one of them is stopped.
     """
     parents = set()
     for pid in _all_ancestors(pids, processes):
@@ -206,7 +208,7 @@ def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -
 
 
 def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
-    """Those of `pids` that catch TERM, are not shells, and have no such process among their ancestors.
+    """Return those of `pids` that catch SIGTERM, are not shells, and have no such process as an ancestor.
 
     Of several programs in one pipeline, only the first counts. If their pipes form a cycle, all count.
     """
@@ -225,7 +227,7 @@ def _all_ancestors(pids: set[int], processes: Mapping[int, LivingProcess]) -> se
 
 
 def _readers_of(writers: Collection[int], others: set[int]) -> set[int]:
-    """Those of `others` that read the stdout or stderr of the writers, directly or further down a pipeline."""
+    """Return the `candidates` that read the stdout or stderr of `writers`, directly or further down a pipeline."""
     readers: set[int] = set()
     while writers:
         pipes = {process_tree.pipe_of(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}

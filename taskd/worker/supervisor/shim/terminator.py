@@ -1,4 +1,4 @@
-"""Ends the processes of an attempt with TERM and KILL."""
+"""Stops an attempt's processes with SIGTERM and SIGKILL."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.worker.supervisor.shim.termination import Termination
 
 
 class AttemptTerminator:
-    """Sends the signals that `AttemptEnding` decides on, and stops the snapshots first."""
+    """Sends the signals that `AttemptLifecycle` decides on, stopping snapshots first."""
 
     def __init__(
         self, supervisor: SupervisorConnection, config: AttemptConfig, processes: Descendants, ending: AttemptEnding
@@ -36,19 +36,16 @@ class AttemptTerminator:
         return self._termination.due_at if self._termination is not None else math.inf
 
     def attach_copier(self, copier: Copier) -> None:
-        """From now on, TERM waits for a quiet moment, and `copier` is closed when the command ends."""
+        """Make SIGTERM wait until the program is quiet, and close `snapshotter` when the command exits."""
         self._copier = copier
 
     def fail(self, error: ErrorInfo, outcome: Outcome | None = None) -> None:
-        """End the attempt with this error, unless the attempt already has an error."""
+        """Kill the attempt and record `error`, unless it already has an error."""
         self._ending.fail(error, outcome)
         self.send_due_signal()
 
     def send_due_signal(self) -> None:
-        """Send TERM or KILL if one is due.
-
-        With `resume`, TERM waits for a quiet moment, in which no save is under way.
-        """
+        """Send SIGTERM or SIGKILL if one is due. With `resume`, SIGTERM waits until no save is in progress."""
         has_program = self._copier is not None and self._processes.are_alive
         number = self._ending.advance(time.monotonic(), is_quiet=not has_program)
         if self._copier is not None and self._ending.stage is EndingStage.STOPPING:
@@ -58,7 +55,7 @@ class AttemptTerminator:
             self._terminate_or_kill(number)
 
     def advance_rounds(self, now: float) -> None:
-        """Continue a TERM that is sent in rounds: see termination.py."""
+        """Continue a staged SIGTERM if its next round is due: see termination.py."""
         if self._termination is not None and now >= self._termination.due_at:
             self._termination.advance(now)
 
@@ -68,7 +65,7 @@ class AttemptTerminator:
             self._copier.close()
 
     def kill_all(self, processes: Descendants) -> None:
-        """Kill processes, and wait up to KILL_S_MAX until they are gone."""
+        """Kill `processes`, and wait up to KILL_S_MAX for them to exit."""
         give_up_at = time.monotonic() + KILL_S_MAX
         while processes.are_alive and time.monotonic() < give_up_at:
             processes.kill()
@@ -76,7 +73,7 @@ class AttemptTerminator:
             processes.reap()
 
     def _terminate_or_kill(self, number: int) -> None:
-        """Stop making copies, and end the attempt's processes with the signal `number`, which is TERM or KILL."""
+        """Stop taking snapshots, and send SIGTERM or SIGKILL to the attempt's processes."""
         if self._copier is not None:
             self._copier.close()
         if number == signal.SIGKILL:
@@ -87,14 +84,14 @@ class AttemptTerminator:
         else:
             self._processes.terminate()
             if self._config.command_line.has_terminal:
-                self._processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
+                self._processes.send_signal(signal.SIGHUP)  # Interactive shells ignore SIGTERM.
 
     def _gets_term_in_rounds(self) -> bool:
-        """Whether TERM goes to the main program before its helpers (see termination.py), rather than to all at once."""
+        """Whether SIGTERM goes to the main program before its helpers (termination.py), rather than to all together."""
         if not self._processes.first_pid:
             return False
         if self._config.start.is_command and not self._config.command_line.is_slurm_job:
             return True
-        # The processes of a Slurm job or a function usually get TERM at once. That would take a container's image away
-        # from a program that saves.
+        # The processes of a Slurm job or function normally all get SIGTERM together, but that would take a container's
+        # image away from a program that is saving.
         return apptainer.runs_container()
