@@ -1,1 +1,1 @@
-"""Files that travel with a task, and results that come back."""
+"""Formats and handling for task input files and results."""

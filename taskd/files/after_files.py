@@ -1,8 +1,8 @@
-"""The file in which a worker gives a shim the archives that earlier tasks have returned (`after_files`).
+"""The combined file in which a worker passes the results of upstream tasks (`after_files`) to a shim.
 
-It is one file, because a shim gets at most 64 descriptors. Each archive follows a line of JSON with its directory and
-its size. A result is followed by the sent archives that its manifest names. The worker only copies the archives: the
-shim unpacks them, with the rights of the task.
+A single file is used because a shim can receive at most 64 descriptors. Each archive is preceded by a JSON line with
+its directory and size. A result is followed by the sent archives that its manifest references. The worker only copies
+the archives; the shim unpacks them with the task's permissions.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ import os
 from collections.abc import Callable
 from typing import BinaryIO, NamedTuple
 
-DIRECTORY = "inputs"  # in the directory in which the task starts
+DIRECTORY = "inputs"  # relative to the task's working directory
 PART_BYTES = 1 << 20
-NAME_BYTES_MAX = 255  # Linux rejects longer names of directories.
+NAME_BYTES_MAX = 255  # Linux's limit for a directory name.
 SHORT_ID_CHARS = 8
 
 
 class EarlierTask(NamedTuple):
-    """The positions of one task's archives in the joined file."""
+    """The offsets of one upstream task's archives in the combined file."""
 
     directory: str
     result_start: int
     result_end: int
-    sent_starts: dict[str, int]  # by the name of the archive
+    sent_starts: dict[str, int]  # by archive name
 
 
 def directory_of(task_id: str, name: str, number: int | None) -> str:
-    """Return the name of the directory, below DIRECTORY, that receives the files of an earlier task.
+    """Return the subdirectory of DIRECTORY that receives an upstream task's files.
 
-    That is the task's `number` if it belongs to a sweep, otherwise its name, or its short id if the name is unusable.
+    This is the task's index if it belongs to a sweep, otherwise its name, or its short ID if the name is unusable.
     """
     if number is not None:
         return str(number)
@@ -46,9 +46,9 @@ def append(
     on_bytes: Callable[[int], object] = lambda _: None,
     sent_name: str = "",
 ) -> None:
-    """Add a seekable archive: a result, or with `sent_name` a sent archive of the last result. Raises OSError.
+    """Append a seekable archive: a result or, with `sent_name`, a sent archive of the preceding result.
 
-    `on_bytes` is called with the size of each part.
+    `on_bytes` is called with the size of each chunk. Raises OSError.
     """
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
@@ -58,7 +58,7 @@ def append(
 
 
 def earlier_tasks(file: BinaryIO) -> list[EarlierTask]:
-    """Index the joined file. Raises OSError."""
+    """Index the combined file. Raises OSError."""
     tasks: list[EarlierTask] = []
     while line := file.readline():
         directory, size, sent_name = json.loads(line)

@@ -1,7 +1,7 @@
-"""Archives: the files that travel with a task, and the results that come back.
+"""Reads and writes the archives that carry task inputs and results.
 
-An archive is a tar file (tar.py). Its name is the SHA-256 of its bytes. The same files give the same bytes, so they are
-sent once. Hostile archives are read here too.
+An archive is a tar file (tar.py) named by its SHA-256. The same files always produce the same bytes, so they are
+uploaded only once. The readers must handle malicious archives.
 """
 
 from __future__ import annotations
@@ -21,40 +21,40 @@ from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import tar
 from taskd.files.tar import Header
 
-SIZE_CHECK_NAME = "f" * 64  # An upload with this name only asks whether the store has room for its size.
-# With this query, a node passes an archive on while it still fetches that archive from a scheduler. The transfer breaks
-# off if the fetch fails, so the client must be able to ask again.
+SIZE_CHECK_NAME = "f" * 64  # An upload with this name only checks whether the store has space for its size.
+# With this query, a node streams an archive while still fetching it from a scheduler. The transfer is aborted if the
+# fetch fails, so the client must be able to retry.
 WHILE_FETCHING_QUERY = "follow"
 # A POST with this query makes a node download an archive into its cache while the leader is still receiving it.
 PREFETCH_QUERY = "prefetch"
 NAMES_MAX = 2_000_000  # Files and directories in one archive.
-# Directories that an archive only implies, beyond one for each member. Each takes 4 KiB on a disk, and two bytes here.
+# Allowed beyond one per member. Each implied directory costs 4 KiB on disk but only two bytes in the archive.
 IMPLIED_MAX = 100_000
 DEPTH_MAX = 200  # Levels of nested directories in one archive.
-INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
-GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
+INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may be compressed and inlined in its attempt's report.
+GZIP = 16 + 15  # The `wbits` value that selects zlib's gzip format.
 READ_BYTES = 256 << 10
-OURS = ".taskd-"  # The prefix of names that are not the user's, such as that of a file which is not complete yet.
-BACKUP_NAME = f"{OURS}backup"  # The directory for the local files that a fetch has displaced.
-# A retry sends this JSON object with the names of its files that a fetch wrote. False: they came from another task.
+OURS = ".taskd-"  # Marks taskd's internal file names, such as those of partial files.
+BACKUP_NAME = f"{OURS}backup"  # The directory for local files displaced by a fetch.
+# A JSON object, sent with a retry, that lists the files written by a fetch. False means they came from another task.
 FETCHED_LIST = f"{OURS}fetched"
-PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux can run.
+PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The leading bytes of files that Linux can execute.
 
-# A file may have been replaced since it was found. So do not follow a link, and do not wait for a pipe. Windows has
-# only the first of these flags, and only Windows has it.
+# A file may have been replaced since it was scanned, so do not follow symlinks or block on a FIFO. O_BINARY exists only
+# on Windows, which has neither of the other flags.
 OPEN_REGULAR = os.O_RDONLY | sum(getattr(os, flag, 0) for flag in ("O_BINARY", "O_NOFOLLOW", "O_NONBLOCK"))
 
 
 class Member(Header, gc=False):
-    """A file, directory or link that goes into an archive."""
+    """A file, directory or symlink to add to an archive."""
 
-    path: str = ""  # where it is on this machine; empty for a file without content that exists only in the archive
+    path: str = ""  # local path; "" for an empty file that exists only in the archive
     inode: int = 0
     changed_ns: int = 0  # `st_ctime_ns`
 
     @classmethod
     def of(cls, name: str, path: str, status: os.stat_result) -> Member:
-        """The member for a path with this result of `lstat`. Raises OSError."""
+        """Create a member from a path and its `lstat` result. Raises OSError."""
         mode = status.st_mode
         size = status.st_size if stat.S_ISREG(mode) else 0
         target = os.readlink(path).replace(os.sep, "/") if stat.S_ISLNK(mode) else ""
@@ -62,16 +62,16 @@ class Member(Header, gc=False):
 
 
 class Sink(Protocol):
-    """Takes bytes, as a file does."""
+    """A file-like object that accepts bytes."""
 
     def write(self, data: bytes, /) -> object: ...
 
 
-WriteArchive = Callable[[Sink], object]  # Writes the same bytes at each call.
+WriteArchive = Callable[[Sink], object]  # Must write the same bytes on every call.
 
 
 class HashingWriter:
-    """Computes the name and the size of an archive, and passes its bytes on to a file, if one is given."""
+    """Computes an archive's digest and size, optionally passing the bytes on to a file."""
 
     def __init__(self, file: Sink | None = None) -> None:
         self.bytes = 0
@@ -80,11 +80,10 @@ class HashingWriter:
 
     @property
     def name(self) -> str:
-        """The name of the archive so far: its SHA-256, as 64 hexadecimal digits."""
+        """The archive's name: the hex SHA-256 of the bytes written so far."""
         return self._hash.hexdigest()
 
     def write(self, data: bytes, /) -> None:
-        """Take the next bytes."""
         self._hash.update(data)
         self.bytes += len(data)
         if self._file is not None:
@@ -92,9 +91,9 @@ class HashingWriter:
 
 
 def leads_out(name: str, target: str) -> bool:
-    """Whether a link may lead out of the directory that `name` is relative to.
+    """Whether a symlink could point outside the directory that `name` is relative to.
 
-    `..` is only fine at the beginning of the target: after the name of another link it could lead anywhere.
+    `..` is safe only at the start of the target: after a component that is itself a symlink, it could lead anywhere.
     """
     parts = [part for part in target.split("/") if part not in ("", ".")]
     climbs = parts.count("..")
@@ -105,9 +104,9 @@ def leads_out(name: str, target: str) -> bool:
 
 
 def write(members: Iterable[Member], file: Sink) -> None:
-    """Write an archive of these files as they are now, and of these links and directories without their contents.
+    """Write an archive of `members`, using each file's current state. Directories and symlinks are not followed.
 
-    Pass a HashingWriter to compute the archive's name. Files may change, so a second call may write other bytes. Raises
+    Pass a HashingWriter to compute the digest. Files may change, so a second call may write different bytes. Raises
     InvalidRequest, OSError.
     """
     writer = ArchiveWriter(file)
@@ -132,18 +131,18 @@ def write_contents(contents: Mapping[str, bytes | Path], file: Sink) -> None:
 
 
 class ArchiveWriter:
-    """Writes one archive. Small files are joined, so that the sink gets few and large pieces."""
+    """Writes one archive, buffering small files so that the sink receives few, large chunks."""
 
     def __init__(self, file: Sink) -> None:
-        self.has_padded = False  # True: a file became shorter while it was read, and zeros stand for its rest.
+        self.has_padded = False  # A file shrank while being read and was padded with zeros.
         self._file = file
         self._pieces: list[bytes] = []
         self._buffered_bytes = 0
 
     def add(self, member: Member, *, as_it_is_now: bool = False) -> None:
-        """Add a member, with the size, mode and time that it had when it was found, or `as_it_is_now`.
+        """Add a member with the size, mode and mtime from its scan, or with the current ones if `should_restat`.
 
-        Raises InvalidRequest, OSError. Nothing was added if the file could not be opened.
+        Raises InvalidRequest, OSError. Nothing is written if the file cannot be opened.
         """
         if not (member.path and member.is_file):
             self._write(tar.encode(member))
@@ -157,12 +156,12 @@ class ArchiveWriter:
             os.close(descriptor)
 
     def end(self) -> None:
-        """Write the end of the archive."""
+        """Write the end-of-archive marker and flush."""
         self._pieces.append(tar.END)
         self._flush()
 
     def _copy_content(self, descriptor: int, size: int, path: str) -> None:
-        """Write exactly the `size` bytes that the header announced, filling up with zeros if the file has shrunk."""
+        """Write exactly the `size` bytes declared in the header, padding with zeros if the file has shrunk."""
         missing = size
         while missing:
             wanted = min(READ_BYTES, missing)
@@ -191,12 +190,12 @@ class ArchiveWriter:
 
 
 def _current_header(member: Member, descriptor: int) -> Header:
-    """Build a header from the open file, which may have changed since `member` was found."""
+    """Build a header from the open file, which may have changed since `member` was scanned."""
     status = os.fstat(descriptor)
     mode = status.st_mode
     if not stat.S_ISREG(mode):
         raise InvalidRequest(f"{member.path} is not a file any more: try again")
-    if sys.platform == "win32":  # Windows has no execute bit. Scripts and programs get one.
+    if sys.platform == "win32":  # Windows has no execute bit, so infer it from the content.
         mode = stat.S_IFREG | (0o755 if os.read(descriptor, 4).startswith(PROGRAM_STARTS) else 0o644)
         os.lseek(descriptor, 0, os.SEEK_SET)
     return Header(member.name, mode, status.st_size, status.st_mtime_ns)
@@ -206,7 +205,7 @@ def _current_header(member: Member, descriptor: int) -> Header:
 
 
 def decompress(data: bytes) -> bytes:
-    """Decompress a small archive that came inside the report of an attempt. Raises ProtocolError."""
+    """Decompress a small archive that was inlined in an attempt's report. Raises ProtocolError."""
     try:
         return zlib.decompressobj(GZIP).decompress(data, INLINE_BYTES_MAX)
     except zlib.error as error:
@@ -214,9 +213,9 @@ def decompress(data: bytes) -> bytes:
 
 
 def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
-    """Each member of an archive, with its content, which can be read until the next member is taken.
+    """Yield each member's header and content. The content is readable only until the next member is requested.
 
-    Names are relative, and have no `.` or `..`. Raises ProtocolError.
+    Names are relative and contain no `.` or `..`. Raises ProtocolError.
     """
     for header in _checked_headers(file):
         content = _content(file, header.size)
@@ -228,7 +227,7 @@ def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
 
 
 def read_headers(file: BinaryIO) -> Iterator[Header]:
-    """Yield the header of each member of a seekable archive, and finally restore the file's position.
+    """Yield each member's header from a seekable archive, then restore the file position.
 
     At each yield, the file is positioned at that member's content, which the caller may read. Raises ProtocolError.
     """
@@ -244,9 +243,9 @@ def read_headers(file: BinaryIO) -> Iterator[Header]:
 def _checked_headers(file: BinaryIO) -> Iterator[Header]:
     """Yield the headers of an untrusted archive, with normalized names.
 
-    Raises ProtocolError if a name leads out of the directory, or if the archive is too deep or has too many names.
+    Raises ProtocolError if a name escapes the directory, or if the archive is too deep or has too many members.
     """
-    directories: set[int] = set()  # the hashes of the names of all parents, which unpacking creates
+    directories: set[int] = set()  # hashes of all parent paths, which unpacking creates
     last_parents: list[str] = []
     for count, header in enumerate(tar.headers(file), 1):
         parts = header.name.split("/")
@@ -268,7 +267,7 @@ def _checked_headers(file: BinaryIO) -> Iterator[Header]:
 
 
 def _content(file: BinaryIO, size: int) -> Iterator[bytes]:
-    """The content of a member. Afterwards the file is at the next header."""
+    """Yield a member's content in chunks, leaving the file at the next header."""
     for start in range(0, size, READ_BYTES):
         yield tar.read_exactly(file, min(READ_BYTES, size - start))
     tar.read_exactly(file, -size % tar.BLOCK_BYTES)

@@ -1,4 +1,4 @@
-"""What a leader asks a worker about the directories of attempts, and what the worker answers."""
+"""The leader's queries about attempt directories on a worker, and the worker's responses."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ Count = Annotated[int, Meta(ge=0, le=1 << 53)]
 
 
 class DirectoryId(Struct, array_like=True, frozen=True):
-    """Names the directory of one attempt. With another owner or origin, the same token names no directory."""
+    """Identifies an attempt's directory. The owner and origin must match, as well as the fencing token."""
 
     owner: str
     origin: str
-    fence: str  # the fencing token of the attempt
+    fence: str  # the attempt's fencing token
 
 
 class StateQuery(Struct, array_like=True, frozen=True, tag=True):
-    """Asks for the DirectoryState of each directory.
+    """Requests the DirectoryState of each directory.
 
-    With `removes`, those that were "kept" are then removed. With `protects`, those that exist count as unsaved work.
+    `should_remove` then deletes the "kept" ones. `should_protect` marks the existing ones as unsaved work.
     """
 
     directories: list[DirectoryId]
@@ -36,44 +36,44 @@ class StateQuery(Struct, array_like=True, frozen=True, tag=True):
 
 
 class UseQuery(Struct, array_like=True, frozen=True):
-    """Asks for the LastUse of each directory of a task with `resume`, or None if it is gone."""
+    """Requests the LastUse of each `resume` task directory, or None if it is gone."""
 
     directories: list[DirectoryId]
 
 
 class LastUse(Struct, array_like=True, frozen=True):
-    """The last attempt in a directory."""
+    """The last attempt that ran in a directory."""
 
-    until_utc: float  # when it was last known to run
+    until_utc: float  # when it was last known to be running
     is_before_boot: bool
-    fence: str = ""  # its fencing token; empty if version 0.11 has run it
-    is_clean: bool = False  # The directory was synced after its command had ended.
-    is_unsaved: bool = False  # No snapshot has its last state.
+    fence: str = ""  # its fencing token; empty if it was run by version 0.11
+    is_clean: bool = False  # The directory was synced after its command exited.
+    is_unsaved: bool = False  # No snapshot contains its final state.
     free_bytes: int = 0  # on its disk
 
 
 class FileQuery(Struct, array_like=True, frozen=True, tag=True):
-    """Asks for the FoundFiles of one directory."""
+    """Requests the FoundFiles of one directory."""
 
     directory: DirectoryId
-    start: str  # where the command has started, relative to its private directory
+    start: str  # the command's working directory, relative to its scratch directory
     data_links: tuple[str, ...]
-    patterns: tuple[str, ...] = ()  # of the files to pack. Without patterns, the left files are only listed.
-    stream: str = ""  # the name of the stream for an archive that is too large for the answer
-    fetch: tuple[str, ...] = ()  # the task's own patterns. Only deletions within them are reported.
+    patterns: tuple[str, ...] = ()  # files to pack; if empty, the leftover files are only listed
+    stream: str = ""  # the stream for an archive that is too large to inline in the response
+    fetch: tuple[str, ...] = ()  # The task's fetch patterns. Only deletions that match them are reported.
 
 
 DirectoryQuery = StateQuery | FileQuery
 
 
 class FoundFiles(Struct, frozen=True):
-    """The files that were left, or that match the patterns. Names start where the command has started."""
+    """The leftover files, or the files matching the patterns. Names are relative to the working directory."""
 
     count: Count
     size_bytes: Count
-    largest: Annotated[list[tuple[str, Count]], Meta(max_length=LISTED_MAX)] = []  # names and sizes; only in a list
-    newest: Annotated[list[tuple[str, Count, Moment]], Meta(max_length=NEWEST_MAX)] = []  # also with their times
+    largest: Annotated[list[tuple[str, Count]], Meta(max_length=LISTED_MAX)] = []  # (name, size); listings only
+    newest: Annotated[list[tuple[str, Count, Moment]], Meta(max_length=NEWEST_MAX)] = []  # (name, size, mtime)
     unmatched: list[str] = []  # the patterns that match nothing
     warnings: Annotated[list[str], Meta(max_length=WARNINGS_MAX)] = []
-    data: bytes | None = None  # the gzip data of a small archive
+    data: bytes | None = None  # a small archive, gzipped
     is_streamed: bool = False

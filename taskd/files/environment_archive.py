@@ -1,33 +1,31 @@
-"""The files in the archive `ProjectSpec.environment`. The client writes them, and a shim installs from them."""
+"""Layout of the `ProjectSpec.environment` archive, which the client writes and a shim installs from."""
 
 from msgspec import Struct
 
 TOP = "environment"  # All files are in this directory.
-PACKAGES = "packages.txt"  # in the format of requirements.txt: options, and all packages with exact versions
-# Optional. Names the index of each package that comes from one of the project's own. A requirements.txt cannot do that.
+PACKAGES = "packages.txt"  # requirements.txt format: options, and all packages pinned to exact versions
+# Optional. Pins packages to the project's own indexes, which requirements.txt cannot express.
 INDEX_PINS = "pyproject.toml"
 # Optional. One URL per line: the project's own indexes that uv searches for any package, including build dependencies.
 INDEXES = "indexes.txt"
-# Optional and empty. The indexes are searched as by pip with --extra-index-url: the best version in any wins.
+# Optional empty marker. Search the indexes like pip's --extra-index-url: the best version in any of them wins.
 EQUAL_INDEXES = "equal-indexes"
-# The path of TOP on the worker. PACKAGES uses it for wheels and source archives that are files of the project.
+# The path of ROOT_DIRECTORY on the worker. PACKAGES uses it for the project's local wheels and source archives.
 TOP_VARIABLE = "TASKD_PACKAGE_FILES"
-# Optional. JSON with the digests of some modules of each package that the user has. An environment does not record its
-# indexes, so only these show that an index has a stranger's package of the same name and version.
+# Optional. JSON with the digests of some modules of each package on the user's machine. An environment does not record
+# its indexes, so this is the only way to detect an unrelated package with the same name and version.
 MODULES = "modules.json"
-# Optional. JSON with the paths of the project's packages whose build sees the listed packages, as it did by hand with
-# `python setup.py install`. Many such files import torch or numpy.
+# Optional. JSON with the paths of project packages to build without isolation, as with a manual
+# `python setup.py install`. Many setup.py files import torch or numpy.
 NOT_ISOLATED = "not-isolated.json"
-CONDA = "conda.json"  # Optional: a CondaList. PACKAGES then has only what pip has added.
+CONDA = "conda.json"  # Optional: a CondaList. PACKAGES then lists only the packages added by pip.
 MICROMAMBA = "micromamba"  # The program that installs CONDA.
 
 
 class CondaList(Struct, frozen=True):
     """A conda environment."""
 
-    packages: list[
-        str
-    ]  # URL#CHECKSUM, in the order of installation. A package that is a file here has its path in TOP.
-    variables: dict[str, str]  # of `conda env config vars`
-    scripts: dict[str, str]  # by name: the files in etc/conda/activate.d that the user has written
+    packages: list[str]  # URL#CHECKSUM, in installation order. Bundled package files have their path in ROOT_DIRECTORY.
+    variables: dict[str, str]  # from `conda env config vars`
+    scripts: dict[str, str]  # user-written files in etc/conda/activate.d, by name
     prefix: str  # the environment's path on the user's machine, which the variables and scripts may contain

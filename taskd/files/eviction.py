@@ -1,4 +1,4 @@
-"""How much of a disk should stay free, and the order in which a worker deletes what it has stored.
+"""Disk space targets, and the order in which a worker evicts what it has stored.
 
 These functions are pure. See docs/decisions/0113-retention-and-eviction.md.
 """
@@ -21,23 +21,23 @@ FREE_BYTES_MAX = 10 << 30
 FREE_INODES_MAX = 500_000
 PRESSURE_PERCENT = 5
 PRESSURE_BYTES_MAX = 1 << 30
-PRESSURE_MARGIN = 1.2  # Disk pressure ends at this multiple of its limit, so that a worker does not flap.
+PRESSURE_MARGIN = 1.2  # Disk pressure clears at this multiple of its threshold, to prevent flapping.
 # A disk with less free space is full. This is more than the checks in machine_check.py need.
 FULL_BYTES = 4 << 20
 FULL_INODES = 64
-PART_OF_DISK = 32  # On a small disk, its size divided by this number replaces FULL_BYTES.
-# This part of a bound is freed in addition. Otherwise each short task would start another eviction.
+PART_OF_DISK = 32  # On a small disk, the disk size divided by this replaces FULL_BYTES.
+# Free this fraction of a limit in addition, so that each short task does not trigger another eviction.
 EXTRA_PART = 0.01
 
 ItemKind = Literal["archive", "cache entry", "output", "directory"]
 
 
 class Rank(IntEnum):
-    """Lower ranks are deleted first. Unsaved work is never deleted for its room, only above KEPT_PER_WORKER_MAX."""
+    """Lower ranks are evicted first. Unsaved work is never evicted for space, only above KEPT_PER_WORKER_MAX."""
 
-    CACHE = 0  # can be made again: archives, data and environments
-    RESULT = 1  # output, kept directories, and the old results of a scheduler on the same node
-    UNSAVED = 2  # a directory with results that were not delivered, or with the only state of a task with `resume`
+    CACHE = 0  # can be recreated: archives, data and environments
+    RESULT = 1  # output, retained directories, and the evictable results of a scheduler on the same node
+    UNSAVED = 2  # a directory with undelivered results, or with the only state of a `resume` task
 
 
 class StoredItem(Struct, array_like=True, frozen=True, gc=False):
@@ -54,7 +54,7 @@ class StoredItem(Struct, array_like=True, frozen=True, gc=False):
 
 
 class DiskState(Struct, array_like=True, frozen=True):
-    """A file system at one moment. Some do not count inodes, and have a total of 0."""
+    """A file system's capacity and free space. Those that do not count inodes report a total of 0."""
 
     device: int
     total: DiskUsage
@@ -67,7 +67,7 @@ class DiskState(Struct, array_like=True, frozen=True):
 
     @property
     def pressure_bytes(self) -> int:
-        """With less free space, a worker is under disk pressure, and takes no new tasks."""
+        """Below this much free space, a worker is under disk pressure and accepts no new tasks."""
         return min(self.total.size_bytes * PRESSURE_PERCENT // 100, PRESSURE_BYTES_MAX)
 
     @property
@@ -77,7 +77,7 @@ class DiskState(Struct, array_like=True, frozen=True):
 
     @property
     def minimum(self) -> DiskUsage:
-        """With less free room, the disk is full."""
+        """Below this much free space, the disk counts as full."""
         return DiskUsage(min(self.total.size_bytes // PART_OF_DISK, FULL_BYTES), min(self.total.inodes, FULL_INODES))
 
     @property
@@ -86,36 +86,36 @@ class DiskState(Struct, array_like=True, frozen=True):
 
     @property
     def is_short(self) -> bool:
-        """Whether the disk has less free space than it should."""
+        """Whether free space is below the threshold."""
         return self.threshold.exceeds(self.free) or self.is_full
 
 
 def free_bytes_wanted(disk_bytes: int) -> int:
-    """How much of a disk should stay free: a tenth, but at most FREE_BYTES_MAX."""
+    """Return how much of a disk should stay free: a tenth, up to FREE_BYTES_MAX."""
     return min(disk_bytes // 10, FREE_BYTES_MAX)
 
 
 def evict(
     items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage] = (), passing: DiskUsage = NO_USAGE
 ) -> list[StoredItem]:
-    """What to delete next from one disk. The caller deletes it, measures again, and repeats until the list is empty.
+    """Select the next items to delete from a disk. The caller deletes them, remeasures, and repeats until none remain.
 
-    The goal is enough free space for `needs` and for the disk's threshold: first in bytes, then in inodes. Results are
-    deleted only for a goal that can be reached, and unsaved work is never deleted.
+    The goal is enough free space for `needs` and the disk's threshold, first in bytes and then in inodes. Results are
+    evicted only for an achievable goal, and unsaved work is never evicted.
 
     Args:
-        needs: The amounts of free room that tasks, the worker or a scheduler need.
-        passing: Space that will be free soon, when copies and results have been uploaded. No result is deleted for it.
+        needs: The amounts of free space that tasks, the worker or a scheduler require.
+        in_transit: Space that will be freed once snapshots and results are uploaded. No result is evicted for it.
     """
     for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs, passing)
     return for_bytes or _evict_for(lambda usage: usage.inodes, items, disk, needs, passing)
 
 
 def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[StoredItem]:
-    """Choose the items of one kind to delete because they exceed `bytes_max` or are too many, even on an empty disk.
+    """Select the items of one kind that exceed `bytes_max` or the count limit, regardless of free disk space.
 
-    Above KEPT_PER_WORKER_MAX, the owner who has most loses items: by rank, and then those whose commands ran shortest.
-    So a sweep of small tasks displaces neither the files of a long run nor those of other people.
+    Above KEPT_PER_WORKER_MAX, the owner with the most items loses them first, by rank and then by shortest run time. A
+    sweep of small tasks thus displaces neither the files of a long run nor those of other users.
     """
     chosen = []
     if bytes_max is not None and (total_bytes := sum(map(_size_bytes, items))) > bytes_max:
@@ -129,7 +129,7 @@ def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[S
 
 
 def unused(items: Iterable[StoredItem], rank_max: Rank) -> DiskUsage:
-    """What the unused items up to this rank take together."""
+    """Return the total usage of the items up to `rank_max` that are not in use."""
     up_to_rank = (item for item in items if item.rank <= rank_max)
     return DiskUsage.total(item.usage for item in up_to_rank if not item.is_in_use)
 
@@ -141,7 +141,7 @@ def _evict_for(
     needs: Sequence[DiskUsage],
     passing: DiskUsage,
 ) -> list[StoredItem]:
-    """Choose the items to delete for one measure of space. `amount` selects the bytes or the inodes of a DiskUsage.
+    """Select the items to evict for one resource. `amount` extracts either bytes or inodes from a DiskUsage.
 
     The goal is the largest need that can be met by deleting unused caches and results.
     """
@@ -156,18 +156,18 @@ def _evict_for(
         needs = [*needs, disk.threshold, disk.threshold.times(1 + EXTRA_PART)]
     reachable = soon_free + amount(unused(items, Rank.RESULT))
     goal = max((amount(need) for need in needs if amount(need) <= reachable), default=0)
-    # The sizes of caches are estimates, so the disk is measured again before anything else goes.
+    # Cache sizes are estimates, so the disk is remeasured before anything else is evicted.
     caches = _take(_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
     return caches or _take(_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
 
 
 def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[StoredItem], int]) -> list[StoredItem]:
-    """The first candidates whose amounts reach `wanted`, or all if they do not."""
+    """Take candidates in order until their amounts add up to `required`, or all of them if they never do."""
     taken = []
     while wanted > 0 and (candidate := next(candidates, None)) is not None:
         taken.append(candidate)
         wanted -= amount(candidate)
-    # If a large item has to go anyway, the small ones before it may stay.
+    # If a large item must be evicted anyway, the small ones before it can be spared.
     needed = []
     for item in reversed(taken):
         if wanted + amount(item) <= 0:
@@ -180,16 +180,16 @@ def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[Store
 def _by_rank(
     items: Sequence[StoredItem], ranks: Iterable[Rank], amount: Callable[[StoredItem], int]
 ) -> Iterator[StoredItem]:
-    """Yield the unused items in deletion order: rank by rank, always the oldest of the owner who has most left."""
+    """Yield unused items in eviction order: by rank, then the oldest item of the owner with the most remaining."""
     for rank in ranks:
         oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_utc)
         yield from _by_owner(oldest_first, amount)
 
 
 def _by_owner(items: Sequence[StoredItem], amount: Callable[[StoredItem], int]) -> Iterator[StoredItem]:
-    """Yield the unused items in a fair order for deletion: always the first item of the owner who has most left."""
+    """Yield unused items in a fair eviction order: always the first item of the owner with the most remaining."""
     totals = Counter[str]()
-    stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to go is on top
+    stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to evict is on top
     for item in reversed(items):
         totals[item.owner] += amount(item)
         if not item.is_in_use:

@@ -1,4 +1,4 @@
-"""The keys with which tasks use files.sock. The user of a task may have no other access to this socket."""
+"""Keys that authorize tasks to use files.sock, which the task's user may otherwise have no access to."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TICKET = re.compile(r"([0-9a-f]{32})-[0-9a-f]{64}")
 
 
 class TaskRights(NamedTuple):
-    """A key allows storing results, which are charged to `owner`. It does not allow reading: the worker does that."""
+    """What a task key grants: storing results, charged to `owner`. It grants no read access; the worker reads."""
 
     owner: str
     origin: str
@@ -20,21 +20,21 @@ class TaskRights(NamedTuple):
 
 
 def attempt_ticket(key: AttemptKey) -> str:
-    """Return the token by which an upload proves that it belongs to this attempt.
+    """Return the token that proves that an upload belongs to this attempt.
 
-    It is an HMAC under the attempt's signature, which only the schedulers and the attempt's worker know.
+    It is an HMAC keyed with the attempt's signature, which only the schedulers and the attempt's worker know.
     """
     return f"{key.task_id.hex()}-{hmac.digest(key.signature, key.fence.encode(), 'sha256').hex()}"
 
 
 def task_of_ticket(ticket: str) -> bytes | None:
-    """The id of the task; None if this text is not a ticket."""
+    """Return the task ID in a ticket, or None if the ticket is malformed."""
     found = _TICKET.fullmatch(ticket)
     return bytes.fromhex(found[1]) if found else None
 
 
 def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = None) -> str:
-    """A key for these rights, signed with the daemon's secret."""
+    """Create a task key, signed with the daemon's secret."""
     rights = f"{owner.encode().hex()}.{origin}"
     if attempt is not None:
         rights += f".{attempt_ticket(attempt)}"
@@ -42,7 +42,7 @@ def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = 
 
 
 def rights_of(secret: str, key: str) -> TaskRights | None:
-    """The rights in a key; None if it was not made with this secret."""
+    """Return the permissions in a key, or None if it was not signed with `secret`."""
     rights, _, signature = key.rpartition(".")
     if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
         return None

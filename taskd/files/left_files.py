@@ -1,9 +1,9 @@
-"""Finds the files that a command has left: those that are new or changed, and were not returned.
+"""Finds a command's leftover files: those that are new or changed, and were not returned.
 
-Each attempt of a command has a directory on its worker, here called its top. The private directory is WORK in there.
-The whole top is searched, because a program may also write to `../results`. Names start at the private directory.
+Each attempt has a sandbox root on its worker, which contains the scratch directory WORK. The whole sandbox root is
+searched, because a program may also write to `../results`. Names are relative to the scratch directory.
 
-This code runs as the user of the task. The task can change the record of its known files, and so only misleads itself.
+This code runs as the task's user. The task can tamper with the record of known files, but only misleads itself.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from taskd.files.archive import OURS
 from taskd.files.results import State, state_behind_link, state_of
 
 WORK = "work"
-RECORD = f"{OURS}known"  # in the top
-HISTORY = f"{OURS}history"  # in the top of a task with `resume`: a DirectoryHistory
-CLEAN = f"{OURS}clean"  # in the same top, while no command runs there and all its files are on the disk
+RECORD = f"{OURS}known"  # in the sandbox root
+HISTORY = f"{OURS}history"  # a DirectoryHistory, in the sandbox root of a `resume` task
+CLEAN = f"{OURS}clean"  # exists in that sandbox root while no command is running and all its files are synced
 MANY = 100
 RECORD_BYTES_MAX = 256 << 20  # enough for a million files
 BYTES_MAX = 1 << 53  # Sparse files can add up to more than a report can hold.
 _READABLE = stat.S_IRUSR | stat.S_IXUSR
-# Nothing below these names is a result: the caches of Python and its tools, and what taskd itself writes.
+# Nothing under these names is a result: Python and tool caches, and taskd's own files.
 NO_RESULTS = frozenset({"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".slurm", RECORD, HISTORY, CLEAN})
 
 
 class DiskUsage(NamedTuple):
-    """An amount of room on a disk."""
+    """An amount of disk space, in bytes and inodes."""
 
     size_bytes: int = 0
     inodes: int = 0
@@ -48,7 +48,7 @@ class DiskUsage(NamedTuple):
         return DiskUsage.total((self, other))
 
     def minus(self, other: DiskUsage) -> DiskUsage:
-        """Subtract `other`. Neither the bytes nor the inodes go below zero."""
+        """Subtract `other`, clamping the bytes and inodes at zero."""
         return DiskUsage(max(0, self.size_bytes - other.size_bytes), max(0, self.inodes - other.inodes))
 
     def times(self, factor: float) -> DiskUsage:
@@ -63,15 +63,15 @@ NO_USAGE = DiskUsage()
 
 
 class KnownFiles(Struct):
-    """The files of an attempt that its user already has, as long as they do not change."""
+    """The files of an attempt that its user already has, as long as they stay unchanged."""
 
-    sent: dict[str, State] = {}  # also what the installation has written. For a link, the state of its target
-    sent_links: dict[str, str] = {}  # the target of each link that was sent
-    returned: list[State] = []  # without names, because a link can return a file under another name
+    sent: dict[str, State] = {}  # includes files written by the installation; for a symlink, its target's state
+    sent_links: dict[str, str] = {}  # the target of each sent symlink
+    returned: list[State] = []  # no names, because a symlink can return a file under another name
 
     @classmethod
     def load(cls, top: str) -> KnownFiles:
-        """The record in a top. If it is missing or damaged, no file is known."""
+        """Load the record from a sandbox root. A missing or corrupt record counts as empty."""
         with contextlib.suppress(OSError, ValueError, RecursionError):
             descriptor = os.open(f"{top}/{RECORD}", os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
             with open(descriptor, "rb") as file:
@@ -80,11 +80,11 @@ class KnownFiles(Struct):
         return cls()
 
     def save(self, top: str) -> None:
-        """Replace the record in a top. Raises OSError."""
+        """Atomically replace the record in a sandbox root. Raises OSError."""
         temporary = f"{top}/{RECORD}-{os.getpid()}"
         try:
             with open(temporary, "xb") as file:
-                # Unlike msgspec, this module can write names that are not UTF-8.
+                # Unlike msgspec, json can write names that are not UTF-8.
                 file.write(json.dumps(msgspec.structs.asdict(self)).encode())
             os.replace(temporary, f"{top}/{RECORD}")
         except OSError:
@@ -94,11 +94,11 @@ class KnownFiles(Struct):
 
 
 class DirectorySurvey(NamedTuple):
-    """The content of a top."""
+    """The leftover files and disk usage of a sandbox root."""
 
-    left: dict[str, int]  # the size of each left file in bytes, by name
-    usage: DiskUsage  # of everything
-    modified_utc: dict[str, float]  # of the left files that can be read, by name; UTC
+    left: dict[str, int]  # size in bytes of each leftover file, by name
+    usage: DiskUsage  # of the whole sandbox
+    modified_utc: dict[str, float]  # mtime of each readable leftover file, by name
 
     @property
     def left_bytes(self) -> int:
@@ -113,12 +113,13 @@ def survey(
     *,
     has_ended: bool = False,
 ) -> DirectorySurvey:
-    """Find the left files in a top directory, and measure its disk usage.
+    """Find the leftover files in a sandbox root, and measure its disk usage.
 
-    A directory that cannot be read counts as one left file, so that it is kept.
+    An unreadable directory counts as one leftover file, so that it is retained.
 
-    `on_many` is called once if there are so many files that this may take long. If the command `has_ended`, the top is
-    closed to other users again, and each directory is opened to its owner, so that its files count and can be fetched.
+    `on_many_files` is called once if there are enough files for this to be slow. If the command `has_exited`, the
+    sandbox root is made private again and every directory is made readable by its owner, so that its files are counted
+    and can be fetched.
     """
     returned = set(known.returned)
 
@@ -133,7 +134,7 @@ def survey(
         return state == known.sent.get(name) or state in returned
 
     def name_of(path: str) -> str:
-        """The path relative to the private directory."""
+        """Return the path relative to the scratch directory."""
         inner = path.removeprefix(f"{top}/")
         return inner.removeprefix(f"{WORK}/") if inner.startswith(f"{WORK}/") else f"../{inner}"
 
@@ -142,7 +143,7 @@ def survey(
     unreadable: list[str] = []
     size_bytes = 0
     inodes = 1
-    hard_linked: set[int] = set()  # the inodes with several names whose bytes are counted
+    hard_linked: set[int] = set()  # hard-linked inodes that were already counted
     if has_ended:
         _set_mode(top, stat.S_IRWXU)
     for path, status in _walk(top, unreadable):
@@ -172,14 +173,14 @@ def _set_mode(path: str, mode: int) -> None:
 
 
 def _walk(top: str, unreadable: list[str]) -> Iterator[tuple[str, os.stat_result]]:
-    """Each path below a directory, without following links. Directories that cannot be read go into `unreadable`."""
+    """Yield each path under a directory without following symlinks. Unreadable directories go into `unreadable`."""
     pending = [top]
     while pending:
         directory = pending.pop()
         try:
             for basename in os.listdir(directory):
                 path = f"{directory}/{basename}"
-                with contextlib.suppress(FileNotFoundError):  # The command may still run.
+                with contextlib.suppress(FileNotFoundError):  # The command may still be running.
                     status = os.lstat(path)
                     if stat.S_ISDIR(status.st_mode):
                         pending.append(path)

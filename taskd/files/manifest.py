@@ -1,10 +1,10 @@
-"""The manifest of a result: the sent files that match its patterns, but are not in its archive.
+"""A result's manifest: the sent files that match its patterns but are not in its archive.
 
-A result holds only new and changed files. The manifest lists the matches that the task deleted, so that a fetch can
+A result contains only new and changed files. The manifest lists the matches that the task deleted, so that a fetch can
 remove them, and those that it left unchanged, so that `after_files` can take them from the sent archives.
 
-It follows the end of the tar data, where tar programs ignore it: msgpack, then a footer with its length. A task has
-written it, so it is not trusted.
+The manifest follows the end of the tar data, where tar programs ignore it: msgpack, then a footer with its length. It
+is written by a task and is untrusted.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _MAGIC = b"taskd-manifest-1"
 class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
     """A file or directory as it was sent. Names are bytes, because they need not be UTF-8."""
 
-    result_name: bytes  # as `results.result_name` returns it, so it may begin with `..`
+    result_name: bytes  # as returned by `results.result_name`, so it may start with `..`
     sent_name: bytes  # in the sent archive
     mode: Annotated[int, Meta(ge=0, le=0o177777)]
     size: int
@@ -54,9 +54,10 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
 
 
 class ResultManifest(Struct, frozen=True, omit_defaults=True):
-    """`unchanged` is keyed by the name of the sent archive, or by NO_ARCHIVE for files that cannot be taken from one.
+    """The sent files that a task deleted or left unchanged.
 
-    It may be truncated, in which case `unchanged_count` is larger.
+    `unchanged` is keyed by the sent archive's name, or by NO_ARCHIVE for files that cannot be taken from one. It may be
+    truncated, in which case `unchanged_count` is larger.
     """
 
     deleted: list[ManifestFile] = []
@@ -71,12 +72,12 @@ class ResultManifest(Struct, frozen=True, omit_defaults=True):
             yield from files
 
     def summary(self) -> ResultManifest:
-        """Only the count and a few examples of the unchanged files."""
+        """Return a manifest with only the count and a few examples of the unchanged files."""
         examples = list(self.unchanged_files())[:EXAMPLES_MAX]
         return ResultManifest(unchanged={NO_ARCHIVE: examples}, unchanged_count=self.unchanged_count)
 
     def encode(self) -> bytes:
-        """The bytes to append to an archive; empty for an empty manifest. The lists are truncated to fit BYTES_MAX."""
+        """Return the bytes to append to an archive (none for an empty manifest), truncating lists to fit BYTES_MAX."""
         if not self:
             return b""
         for candidate in (self, replace(self.summary(), deleted=self.deleted), self.summary()):

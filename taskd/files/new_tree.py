@@ -1,4 +1,4 @@
-"""Unpacks archives into a new directory on a worker. Owners, devices and set-user-id bits are dropped."""
+"""Unpacks archives into a new directory on a worker. Ownership, devices and setuid bits are dropped."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ OnFile = Callable[[str, os.stat_result], object]
 
 
 class NewTree:
-    """Fills a directory that is empty and private, from one or more archives.
+    """Populates an empty, private directory from one or more archives.
 
-    Links are made last, in `finish`. So until then no path in the tree can lead out of it. The owner may always list
-    and enter a directory. Methods raise ProtocolError, InvalidRequest, and OSError with the name in the archive.
+    Symlinks are created last, in `finish`, so until then no path in the tree can escape it. The owner can always list
+    and enter every directory. Methods raise ProtocolError, InvalidRequest, and OSError with the member's name.
 
     Args:
-        directory: An open directory, which the caller closes.
-        on_bytes: Called with the size of each piece that is written.
-        is_read_only: Nothing gets write bits. Otherwise the owner may write into each directory.
+        directory: A directory descriptor, which the caller closes.
+        on_bytes: Called with the size of each chunk written.
+        is_read_only: Clear all write bits. Otherwise every directory is writable by its owner.
     """
 
     def __init__(self, directory: int, on_bytes: OnBytes = lambda _: None, *, is_read_only: bool = False) -> None:
-        self.directories: dict[str, int | None] = {}  # with their permissions; None if no archive has named them
+        self.directories: dict[str, int | None] = {}  # name -> permissions, or None for an implied directory
         self.links: dict[str, Header] = {}
         self._root_fd = directory
         self._on_bytes = on_bytes
         self._mask = PERMISSIONS & ~WRITE_BITS if is_read_only else PERMISSIONS
 
     def unpack(self, archive: BinaryIO, on_file: OnFile = lambda name, status: None) -> None:
-        """Add all members of an archive. `on_file` gets the name and the status of each regular file."""
+        """Add all members of an archive. `on_file` receives the name and stat result of each regular file."""
         for header, content in read_members(archive):
             self.add(header, content, on_file)
 
@@ -57,7 +57,7 @@ class NewTree:
             raise _error_for_member(error, header.name) from None
 
     def add_hard_link(self, name: str, other_tree: int) -> None:
-        """Add the regular file that has this name in another open directory."""
+        """Hard-link the regular file `name` from the directory descriptor `other_tree`."""
         try:
             self._make_directory(name.rpartition("/")[0])
             os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._root_fd, follow_symlinks=False)
@@ -66,7 +66,7 @@ class NewTree:
         self._on_bytes(0)
 
     def finish(self) -> None:
-        """Make the links, and give the directories their permissions."""
+        """Create the symlinks and apply the directory permissions."""
         for name, link in self.links.items():
             try:
                 os.symlink(link.target, name, dir_fd=self._root_fd)
@@ -84,7 +84,7 @@ class NewTree:
             self.directories[name] = None
 
     def _note_link(self, header: Header) -> None:
-        """Check a link, and remember it for `finish`. Raises if it leads out of the tree, or its name is taken."""
+        """Validate a symlink and defer it until `finish`. Raises if it escapes the tree or its name is taken."""
         if leads_out(header.name, header.target):
             raise InvalidRequest(f"{header.name!r} is a link that leads out of the directory")
         if self.links.setdefault(header.name, header) is not header:
@@ -99,14 +99,14 @@ class NewTree:
             status = os.fstat(descriptor)
             if stat.S_IMODE(status.st_mode) == permissions:
                 return status
-            os.fchmod(descriptor, permissions)  # The umask has removed bits.
+            os.fchmod(descriptor, permissions)  # The umask cleared some bits.
             return os.fstat(descriptor)
         finally:
             os.close(descriptor)
 
 
 def _error_for_member(error: OSError, name: str) -> Exception:
-    """Return an error that names the archive's member. The tree began empty, so EEXIST means a duplicate name."""
+    """Attribute an error to an archive member. The tree started empty, so EEXIST means a duplicate name."""
     if error.errno == errno.EEXIST:
         return InvalidRequest(f"two of the files to send have the name {name!r}, or one needs it as a directory")
     return OSError(error.errno, error.strerror, name)

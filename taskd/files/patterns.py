@@ -1,11 +1,11 @@
-"""The patterns of `--fetch`. Their wildcards are those of bash with `globstar`, and a directory stands for all in it.
+"""Matches `--fetch` patterns. Wildcards work as in bash with `globstar`, and a directory matches all its contents.
 
-`*`, `?` and `[...]` match within one name, and `**` matches any number of directories. None of them matches a dot at
-the beginning of a name. A name also matches a pattern that is exactly this name, such as `Film [1080p].mkv`.
-A name that begins with `../` only matches a pattern that begins with as many.
+`*`, `?` and `[...]` match within one path component, and `**` matches any number of directories. None of them matches a
+leading dot. A name also matches a pattern that equals it literally, such as `Film [1080p].mkv`. A name that starts with
+`../` only matches a pattern with the same number of leading `../`.
 
-Braces are expanded first, as in bash: `*.{zip,html}`, `{01..10}`. A backslash is an ordinary character, so `[{]`, `[,]`
-and `[}]` stand for these characters themselves. As in bash, the results of the expansion are called *words*.
+Braces are expanded first, as in bash: `*.{zip,html}`, `{01..10}`. A backslash is an ordinary character, so use `[{]`,
+`[,]` and `[}]` to match those characters literally. As in bash, the results of brace expansion are called words.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CHARACTER_CLASSES = {
     "[:blank:]": " \t",
     "[:cntrl:]": "\x01-\x1f\x7f",
     "[:digit:]": "0-9",
-    "[:graph:]": "0-~!-.",  # No range includes the slash, which would divide the pattern.
+    "[:graph:]": "0-~!-.",  # No range may include the slash, which would split the pattern.
     "[:lower:]": "a-z",
     "[:print:]": "0-~ -.",
     "[:punct:]": ":-@!-.[-`{-~",
@@ -47,7 +47,7 @@ def matches(name: str, patterns: Sequence[str]) -> bool:
 
 
 def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
-    """Whether something below this directory can match, although the directory itself does not."""
+    """Whether something under this directory could match, even though the directory itself does not."""
     return any(_match_path(directory, pattern)[1] for pattern in patterns)
 
 
@@ -57,7 +57,7 @@ def is_literal(pattern: str) -> bool:
 
 
 def expand_braces(patterns: Iterable[str]) -> list[str]:
-    """The words that bash makes of these patterns. Raises InvalidRequest if there are too many."""
+    """Expand the braces in these patterns as bash does. Raises InvalidRequest if there are too many results."""
     words: list[str] = []
     budget = braces.ExpansionBudget()
     for pattern in patterns:
@@ -74,8 +74,8 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
 def with_plain_parents(patterns: Iterable[str]) -> list[str]:
     """Return equivalent patterns in which braces hide neither a leading `..` nor an empty word.
 
-    A pattern such as `{../a,b}` or `{a,}` is replaced by its words, and all others stay as they are. `split_parents`
-    and `from_root` need this, because they do not look into braces.
+    Patterns such as `{../a,b}` or `{a,}` are expanded, and all others are unchanged. `split_parents` and
+    `rebase_on_root` need this, because they do not look inside braces.
     """
     found: list[str] = []
     for pattern in patterns:
@@ -98,7 +98,7 @@ def _count_parents(pattern: str) -> int:
 
 
 def for_any_entry(pattern: str) -> list[str]:
-    """Replace the placeholders of a sweep by wildcards, to match whatever `pattern` matches in any of its tasks.
+    """Replace sweep placeholders with wildcards, to match whatever `pattern` matches in any array task.
 
     `{#}` becomes `*`. The item for `{}` can contain slashes, so it becomes `*` or `*/**/*`, in all combinations.
     """
@@ -108,16 +108,16 @@ def for_any_entry(pattern: str) -> list[str]:
 
 
 def split_parents(path: str) -> tuple[int, str]:
-    """How many `..` a pattern or a name begins with, and its rest."""
+    """Split a pattern or name into the number of leading `..` components and the remainder."""
     components = [part for part in path.split("/") if part not in ("", ".")]
     parents = next((index for index, part in enumerate(components) if part != ".."), len(components))
     return parents, "/".join(components[parents:])
 
 
 def from_root(start: str, pattern: str) -> str:
-    """Make a pattern that is relative to `start` relative to the root: `../*.txt` in `a/b` becomes `a/*.txt`.
+    """Convert a pattern relative to `start` into one relative to the root: `../*.txt` in `a/b` becomes `a/*.txt`.
 
-    A pattern that leads above the root keeps its other `..`, so no name below the root matches it.
+    A pattern that points above the root keeps its excess `..` components, so nothing under the root matches it.
     """
     parents, rest = split_parents(pattern)
     components = [as_pattern(component) for component in start.split("/") if component]
@@ -130,7 +130,7 @@ def from_root(start: str, pattern: str) -> str:
 
 
 def with_ranges_for_classes(pattern: str) -> str:
-    """The pattern with `[0-9]` for `[[:digit:]]`, and so on. The classes have only characters of ASCII."""
+    """Replace POSIX character classes with ASCII ranges, e.g. `[[:digit:]]` with `[0-9]`."""
 
     def with_ranges(brackets: re.Match[str]) -> str:
         content = brackets[1]
@@ -142,9 +142,9 @@ def with_ranges_for_classes(pattern: str) -> str:
 
 
 def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> list[str]:
-    """Expand the braces of one pattern. Returns an empty list if that makes too many words.
+    """Expand the braces in one pattern, or return an empty list if that produces too many words.
 
-    Empty words are dropped. If no word remains, the pattern stands for itself.
+    Empty words are dropped. If none remain, the pattern is returned unexpanded.
     """
     try:
         return [word for word in braces.expand(pattern, budget) if word] or [pattern]
@@ -153,16 +153,16 @@ def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> l
 
 
 class _PatternNode:
-    """A node in a trie of the path components of a pattern's words, which saves comparing a path with each word."""
+    """A node in a trie of a pattern's expanded path components, which avoids matching each expansion separately."""
 
     def __init__(self, component: str = "") -> None:
         self.is_end = False
-        self.children: dict[str, _PatternNode] = {}  # by their component of the pattern
+        self.children: dict[str, _PatternNode] = {}  # by pattern component
         self._with_wildcards: list[_PatternNode] = []  # the children whose component has a wildcard
         self._glob = with_ranges_for_classes(component).replace("[^", "[!")
 
     def child(self, component: str) -> _PatternNode:
-        """Return the child for this component of a pattern, and add it if it is new."""
+        """Return the child for a pattern component, creating it if necessary."""
         if component not in self.children:
             self.children[component] = _PatternNode(component)
             if any(wildcard in component for wildcard in "*?["):
@@ -170,7 +170,7 @@ class _PatternNode:
         return self.children[component]
 
     def after(self, part: str) -> list[_PatternNode]:
-        """Return the nodes reached by matching the next component of a path. A `**` node can match again itself."""
+        """Return the nodes reached by matching the next path component. A `**` node can loop back to itself."""
         nodes = [node for node in self._with_wildcards if node._matches_component(part)]
         if part in self.children:
             nodes.append(self.children[part])
@@ -185,7 +185,7 @@ class _PatternNode:
 
 @lru_cache(maxsize=2 * braces.WORDS_MAX)
 def _trees_of(pattern: str) -> dict[int, _PatternNode]:
-    """Compile a pattern and its words into tries: one trie for each number of leading `..` components."""
+    """Compile a pattern and its expansions into tries, one for each number of leading `..` components."""
     trees: dict[int, _PatternNode] = {}
     for word in {pattern, *_expansions(pattern)}:
         components = [component for component in word.split("/") if component not in ("", ".")]
@@ -199,9 +199,9 @@ def _trees_of(pattern: str) -> dict[int, _PatternNode]:
 
 
 def _match_path(name: str, pattern: str) -> tuple[bool, bool]:
-    """Whether the pattern matches the path or one of its parents, and whether a longer path could match."""
+    """Return whether the pattern matches the path or one of its parents, and whether a longer path could match."""
     tree = _trees_of(pattern).get(split_parents(name)[0] if name.startswith("..") else 0)
-    nodes = _with_empty_matches([tree] if tree else [])  # The places that the path so far can have reached.
+    nodes = _with_empty_matches([tree] if tree else [])  # The trie nodes reachable by the path so far.
     for part in name.split("/"):
         if not nodes or any(node.is_end for node in nodes):
             break
@@ -210,7 +210,7 @@ def _match_path(name: str, pattern: str) -> tuple[bool, bool]:
 
 
 def _with_empty_matches(nodes: list[_PatternNode]) -> set[_PatternNode]:
-    """Add the node after each `**` that follows, because `**` also matches no directory at all."""
+    """Add the `**` children of `nodes`, transitively, because `**` also matches zero directories."""
     found = set(nodes)
     while nodes:
         following = nodes.pop().children.get(ANY_DIRECTORIES)

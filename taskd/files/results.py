@@ -1,9 +1,9 @@
-"""Finds the files that a command returns, and names them for its archive.
+"""Finds the files that a command returns, and assigns their names in the result archive.
 
-In an archive of results, names start at the directory in which the command has started. A project's command may also
-return files from above that directory. A tar file should not contain `..`, so PARENT stands for it.
+Names in a result archive are relative to the command's working directory. A project's command may also return files
+from above that directory. A tar file should not contain `..`, so PARENT is used instead.
 
-A link is returned as the content behind it, because a real link among the user's files could redirect later results.
+Symlinks are dereferenced, because a real symlink among the user's files could redirect later results.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from taskd.files.tar import READ_BY_OTHERS, Header
 
 PARENT = f"{OURS}parent"
 
-# Errors that a command can cause. After any other error, the results would be incomplete by a fault of the machine.
+# Errors that the command can cause. Any other error is a machine failure that would leave the results incomplete.
 _ERRNOS_OF_ONE_FILE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
 
 State = tuple[int, int, int, int, int]
@@ -33,14 +33,18 @@ Warn = Callable[[str], object]
 
 
 def state_of(status: os.stat_result) -> State:
-    """A value that changes with the content or the mode of a file, even if a program restores its modification time.
-    Its first number is the mode."""
+    """Return a tuple that changes with a file's content or mode, even if a program restores the mtime.
+
+    The first element is the mode.
+    """
     return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def state_behind_link(path: str) -> State:
-    """The state of a file, or of a link's target. Results follow links, so a link that was sent has changed only if its
-    target has. Raises OSError."""
+    """Return the state of a file, or of a symlink's target. Raises OSError.
+
+    Results follow symlinks, so a sent symlink counts as changed only if its target changed.
+    """
     try:
         return state_of(os.stat(path))
     except OSError:
@@ -62,35 +66,35 @@ def result_name(stored_name: str) -> str:
 
 
 class SentTree(NamedTuple):
-    """What was in the private directory of an attempt before its command, by names that start there."""
+    """The contents of an attempt's scratch directory before its command ran. Names are relative to it."""
 
-    states: Mapping[str, State]  # of files and directories, and of the targets of links
+    states: Mapping[str, State]  # for files, directories and symlink targets
     links: Mapping[str, Header]
-    data: Collection[str] = ()  # the links to data sets, which are never returned
-    built: Collection[str] = ()  # those of `states` that the installation of the project has written
+    data: Collection[str] = ()  # symlinks to data sets, which are never returned
+    built: Collection[str] = ()  # the names in `states` that were written by the project's installation
 
 
 class FoundLink(NamedTuple):
-    """A link that the search has followed, or has tried to follow."""
+    """A symlink that the search followed or tried to follow."""
 
     member: Member
-    behind: list[str]  # the names of the matches that were reached through the link
+    behind: list[str]  # the matches reached through the symlink
 
 
 class SearchedTree(Protocol):
-    """The files among which results are searched. Methods raise OSError."""
+    """A file tree that can be searched for results. Methods raise OSError."""
 
     def basenames(self, path: str) -> list[str]:
-        """The names in a directory."""
+        """Like `os.listdir`."""
 
     def status(self, path: str) -> os.stat_result:
-        """As `os.lstat`."""
+        """Like `os.lstat`."""
 
     def member(self, name: str, path: str, status: os.stat_result) -> Member:
-        """As `Member.of`."""
+        """Like `Member.from_stat`."""
 
     def resolve(self, path: str) -> str:
-        """The path of the same file without links."""
+        """Like `os.path.realpath`."""
 
 
 class _TreeOnDisk:
@@ -108,15 +112,15 @@ class _TreeOnDisk:
 
 
 class ResultSearch:
-    """Finds what matches the patterns of `fetch`. Links are followed. All names here start at `root`.
+    """Finds the files that match the `fetch` patterns, following symlinks. All names are relative to `root`.
 
     Args:
-        root: The private directory of the attempt.
-        start: The directory in which the command has started, relative to `root`.
-        patterns: They start at `start`.
-        sent: What is returned only if it has changed.
-        warn: Gets a sentence for each file that cannot be returned.
-        tree: Where to search, if not on this machine's disk.
+        root: The attempt's scratch directory.
+        start: The command's working directory, relative to `root`.
+        patterns: The patterns, relative to `start`.
+        sent: The sent files, which are returned only if they changed.
+        warn: Called with a message for each file that cannot be returned.
+        tree: The tree to search. Defaults to the local disk.
     """
 
     def __init__(
@@ -130,10 +134,11 @@ class ResultSearch:
         tree: SearchedTree | None = None,
     ) -> None:
         self.changed: dict[str, Member] = {}  # the files and empty directories to return
-        self._unchanged: list[str] = []  # the matching files that are still as they were sent
-        self.links: list[FoundLink] = []  # only those that are not behind another link
-        self.directories: list[Member] = []  # those that match or contain a match, and are not behind a link
-        self._private_directories: list[Member] = []  # those that fewer users may read than a result in them
+        self._unchanged: list[str] = []  # matching sent files that are unmodified
+        self.links: list[FoundLink] = []  # only those not reached through another symlink
+        # Those that match or contain a match, and are not reached through a symlink.
+        self.directories: list[Member] = []
+        self._private_directories: list[Member] = []  # those with stricter read permissions than a result inside them
         self._tree = tree or _TreeOnDisk()
         self._root = root
         self._start = start
@@ -153,10 +158,10 @@ class ResultSearch:
         return [self._typed_patterns[pattern] for pattern in self._unmatched]
 
     def members(self) -> list[Member]:
-        """The members for `changed`, with their names in the archive. Those without `..` come first.
+        """Return the archive members for `changed`, with their stored names. Names without `..` come first.
 
-        A directory with contents is a member in two cases. Before its contents, it replaces a link of the user that now
-        leads to the wrong place. After them, it only carries the permissions that protect them.
+        A non-empty directory is included in two cases. Before its contents, it replaces a symlink on the user's machine
+        that now points to the wrong place. After its contents, it only carries the permissions that protect them.
         """
         found = (*self._directories_replacing_links(), *self.changed.values(), *self._private_directories)
         named = (replace(member, name=self._stored_name(member.name)) for member in found)
@@ -164,9 +169,9 @@ class ResultSearch:
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
     def manifest(self, archives: Mapping[str, str]) -> ResultManifest:
-        """The sent files that match, and that the command has deleted or left unchanged. Call this after `run`.
+        """Build the manifest of matching sent files that the command deleted or left unchanged. Call after `run`.
 
-        `archives` has the name of the sent archive of each file that can be taken from one.
+        `archives` maps each file that can be taken from a sent archive to that archive's name.
         """
         unchanged: dict[str, list[ManifestFile]] = {}
         for name in self._unchanged:
@@ -181,7 +186,7 @@ class ResultSearch:
         return ManifestFile.of(result_name(self._stored_name(name)), name, mode, size, modified_ns)
 
     def _is_gone(self, name: str) -> bool:
-        """Whether nothing has this name any more, or a sent directory has become a file."""
+        """Whether a sent entry no longer exists, or was a directory and is now a file."""
         try:
             status = self._tree.status(f"{self._root}/{name}")
         except OSError as error:
@@ -190,10 +195,10 @@ class ResultSearch:
         return stat.S_ISDIR(sent_mode) and stat.S_ISREG(status.st_mode)
 
     def _directories_replacing_links(self) -> Iterator[Member]:
-        """Yield a directory member wherever a link on the user's machine must give way to a real directory.
+        """Yield a directory member wherever a symlink on the user's machine must be replaced by a real directory.
 
-        That is where the command has created or changed a link to a directory, or replaced a sent link by a directory.
-        Otherwise the user's old link would redirect the results below it.
+        This applies where the command created or changed a symlink to a directory, or replaced a sent symlink with a
+        directory. Otherwise the user's old symlink would redirect the results under it.
         """
         for link, behind in self.links:
             sent = self._sent.links.get(link.name)
@@ -208,8 +213,8 @@ class ResultSearch:
     def _stored_name(self, name: str) -> str:
         """Convert a name relative to `root` into its name in the archive, which is relative to `start`.
 
-        The name climbs as many levels as the matching pattern with the fewest `..`, each written as PARENT. It is empty
-        for the directories that this climb ends in or above.
+        The name goes up as many levels as the matching pattern with the fewest `..`, each written as PARENT. The result
+        is empty for directories at or above that level.
         """
         if not self._start:
             return name
@@ -220,10 +225,10 @@ class ResultSearch:
         return "/".join([*[PARENT] * parents, *rest]) if rest else ""
 
     def _search_in(self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None) -> None:
-        """Visit everything in a directory that matches or may contain a match, and warn of what cannot be returned.
+        """Visit each directory entry that matches or may contain a match, and warn about any that cannot be returned.
 
-        `parents` has the status of each directory from the root to this one, to detect cycles. `link` is the first link
-        that was followed on the way here.
+        `parents` holds the stat result of each directory from the root to this one, to detect cycles. `link` is the
+        first symlink followed on the way here.
         """
         basenames = sorted(self._tree.basenames(path))
         if name and not basenames and matches(name, self._patterns):
@@ -246,7 +251,7 @@ class ResultSearch:
     def _visit(
         self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
     ) -> None:
-        """Handle one path: follow it if it is a link, then record a matching file, or search a directory.
+        """Process one path: follow it if it is a symlink, then record a matching file or search a directory.
 
         Raises _NotReturned or OSError if the path cannot be returned.
         """
@@ -263,7 +268,7 @@ class ResultSearch:
                 if is_match:
                     raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
                 return
-            # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
+            # Resolve the symlink textually. Otherwise a link in /proc/self/fd could expose files that the task cannot
             # reach.
             path = self._tree.resolve(path)
             status = self._tree.status(path)
@@ -282,7 +287,7 @@ class ResultSearch:
         count_before = len(self.changed)
         self._search_in(name, path, (*parents, status), link)
 
-        # If only this directory's permissions keep others from reading the results just found, they must travel too.
+        # If only this directory's permissions protect the results just found, include it in the archive.
         just_found = itertools.islice(reversed(self.changed.values()), len(self.changed) - count_before)
         if any(member.mode & ~status.st_mode & READ_BY_OTHERS for member in just_found):
             self._private_directories.append(self._tree.member(name, path, status))
@@ -290,9 +295,9 @@ class ResultSearch:
             self.directories.append(self._tree.member(name, path, status))
 
     def _leads_into_data(self, link: str) -> bool:
-        """Whether a link points into one of the task's data sets (`--data`).
+        """Whether a symlink points into one of the task's data sets (`--data`).
 
-        The data set's own link may already have been removed. A real file or directory in its place is not data.
+        The data set's own symlink may already have been removed. A real file or directory in its place is not data.
         """
         for data in (f"{self._root}/{name}" for name in self._sent.data):
             is_data = os.path.islink(data) or not os.path.exists(data)
@@ -301,13 +306,13 @@ class ResultSearch:
         return False
 
     def _record_match(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
-        """Add a match to `changed` unless it is still as it was sent, and mark its patterns as matched."""
+        """Add a match to `changed` unless it is an unmodified sent file, and mark its patterns as matched."""
         if link is not None:
             link.behind.append(name)
         if state_of(status) != self._sent.states.get(name):
             self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
-            return  # A sent directory that has stayed empty is not a match, so that the user is warned.
+            return  # A sent directory that is still empty does not count as a match, so the user gets a warning.
         elif name not in self._sent.built:
             self._unchanged.append(name)
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
@@ -315,19 +320,19 @@ class ResultSearch:
 
 
 class _NotReturned(Exception):
-    """One match cannot be returned. The others can."""
+    """A single match cannot be returned. Other matches are unaffected."""
 
 
 def check_count(count: int) -> None:
-    """Raise InvalidRequest if an archive cannot have so many members."""
+    """Raise InvalidRequest if `count` exceeds the archive member limit."""
     if count > NAMES_MAX:
         raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
 
 
 def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: ResultManifest = NO_MANIFEST) -> int:
-    """Write an archive of results, and return how many members it has.
+    """Write a result archive and return its member count.
 
-    `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
+    `warn` is called with a message for each unreadable file. Raises InvalidRequest, OSError.
     """
     check_count(len(members))
     writer = ArchiveWriter(file)

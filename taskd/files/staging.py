@@ -1,6 +1,6 @@
-"""Puts the files of one attempt into its directory, and finds its results.
+"""Stages an attempt's input files in its directory, and collects its results.
 
-This runs in the shim, as the user of the task. So it can read and write what the command can, and nothing else.
+This runs in the shim as the task's user, so it can read and write exactly what the command can.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from taskd.files.results import ResultSearch, SentTree, State, result_name, stat
 from taskd.files.tar import Header, name_text
 from taskd.files.verify import verified
 
-# Disk space that large files must leave free. With less, the disk guard may end the largest task.
+# Disk space that large files must leave free. With less, the disk guard may kill the largest task.
 SPARE_BYTES = 32 << 20
 NAMED_MAX = 3
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
-    """How the files of a task are transferred. The shim gets them as open descriptors: see `StoredFiles`."""
+    """Describes a task's file transfers. The shim receives the files as descriptors: see `StoredFiles`."""
 
-    socket: str  # the socket of this machine's file process, to which the results are sent
+    socket: str  # the local file server's socket, to which results are uploaded
     key: str  # the task's key for `socket` (see keys.py)
     fetch: tuple[str, ...] = ()  # patterns of the files to return
     has_input: bool = False
@@ -52,7 +52,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
 
     @property
     def directory(self) -> str:
-        """The directory of the project in which the task starts, relative to its private directory."""
+        """The task's working directory within the project, relative to its scratch directory."""
         return self.project.directory if self.project is not None else ""
 
 
@@ -60,25 +60,25 @@ class StoredFiles(Struct, frozen=True):
     """The descriptors of the files that a task needs."""
 
     send: Sequence[int]
-    data: dict[str, dict[str, int]]  # by the path of the link, and by the name of the part
+    data: dict[str, dict[str, int]]  # link path -> part name -> descriptor
     environment: int | None
     input: int | None
-    copy: Sequence[int]  # the index and the packs of `FileTransfer.resume`, as far as it names them
-    after_files: int | None  # the files that earlier tasks have returned: see after_files.py
-    # The name of each descriptor that the shim has to verify. The worker has verified `copy` and `after_files`.
+    copy: Sequence[int]  # the index and packs that `FileTransfer.resume` references, if any
+    after_files: int | None  # the results of upstream tasks: see after_files.py
+    # The digest of each descriptor that the shim must verify. The worker already verified `snapshot` and `after_files`.
     names: dict[int, str]
 
     @classmethod
     def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
-        """Split the flat list of descriptors that the shim receives by their purpose.
+        """Split the flat list of descriptors that the shim receives by purpose.
 
-        The order is: sent archives, parts of data sets, environment, input, `after_files`, copy. `transfer` says which
-        of them are present, so the list is taken apart from its end.
+        The order is: sent archives, data set parts, environment, input, `after_files`, snapshot. `transfer` specifies
+        which are present, so the list is parsed from the end.
         """
         plan = transfer.resume
         copy_start = len(descriptors)
         if plan is not None and plan.index:
-            copy_start -= 1 + len(plan.packs)  # A copy consists of its index and its packs.
+            copy_start -= 1 + len(plan.packs)  # A snapshot consists of its index and its packs.
         rest = list(descriptors[:copy_start])
         earlier_results = rest.pop() if transfer.after_files else None
         input_file = rest.pop() if transfer.has_input else None
@@ -102,18 +102,18 @@ class StoredFiles(Struct, frozen=True):
 
 
 class Staging:
-    """The files of one attempt. All methods raise OSError, TaskdError, and what `on_bytes` raises.
+    """Manages the files of one attempt. All methods raise OSError, TaskdError, and whatever `on_bytes` raises.
 
     Args:
-        directory: The private directory of the attempt.
+        directory: The attempt's scratch directory.
         names: See `StoredFiles`.
-        on_bytes: Called with the size of each part that is unpacked.
+        on_bytes: Called with the size of each unpacked chunk.
     """
 
     def __init__(
         self, transfer: FileTransfer, directory: str, names: dict[int, str], on_bytes: Callable[[int], None]
     ) -> None:
-        self.has_matched_all = False  # True: `find_results` has found something for each pattern.
+        self.has_matched_all = False  # whether `find_results` found a match for every pattern
         self.manifest = NO_MANIFEST  # set by `find_results`
         self.missing_inputs_warning = ""  # set by `unpack_after_files`
         self.free_bytes_needed = 0  # set when `require_space` raises
@@ -121,20 +121,20 @@ class Staging:
         self._transfer = transfer
         self._directory = directory
         self._on_bytes = on_bytes
-        self._sent: dict[str, State] = {}  # What has not changed since it was unpacked is not returned.
+        self._sent: dict[str, State] = {}  # Files unchanged since they were unpacked are not returned.
         self._sent_links: dict[str, Header] = {}
-        self._sent_archives: dict[str, str] = {}  # the name of the archive, by the name of each file in it
-        self._built: set[str] = set()  # see `changes_as_sent`
+        self._sent_archives: dict[str, str] = {}  # file name -> name of the archive that contained it
+        self._built: set[str] = set()  # see `treat_changes_as_sent`
         self._result_paths: list[str] = []
 
     def unpack_sent(self, stored: StoredFiles) -> None:
-        """Put the sent files into the directory, and those of earlier tasks."""
+        """Unpack the sent files and the results of upstream tasks into the directory."""
         self.unpack(stored.send)
         if stored.after_files is not None:
             self.unpack_after_files(stored.after_files)
 
     def unpack(self, archives: Sequence[int]) -> None:
-        """Put the files of these open archives into the directory."""
+        """Unpack these open archives into the directory."""
         self.require_space(archives)
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
@@ -150,8 +150,10 @@ class Staging:
         self._sent_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
-        """Put the files of earlier tasks in place. Call this after `unpack`. Like sent files, they are returned only if
-        they have changed."""
+        """Unpack the results of upstream tasks. Call this after `unpack`.
+
+        Like sent files, they are returned only if they change.
+        """
         self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
         os.makedirs(f"{self._directory}/{inputs}", exist_ok=True)
@@ -174,10 +176,10 @@ class Staging:
     def _unpack_results(
         self, joined: BinaryIO, task: after_files.EarlierTask, manifest: ResultManifest, target: str
     ) -> set[ManifestFile]:
-        """Unpack the results of one earlier task into the new directory `target`, and record them as sent.
+        """Unpack one upstream task's results into the new directory `target`, and record them as sent.
 
-        Returns those of its unchanged matches that were found in its sent archives. A result `../a` is unpacked as `a`.
-        If that name is already taken, it keeps the name that it has in the archive.
+        Returns the unchanged matches that were found in the task's sent archives. A result `../a` is unpacked as `a`,
+        or under its name in the archive if `a` is taken.
         """
         if os.path.lexists(f"{self._directory}/{target}"):
             raise InvalidRequest(f"{target} was sent, but an earlier task's files need that name: rename one")
@@ -193,7 +195,8 @@ class Staging:
         with self.new_tree(f"{self._directory}/{target}") as tree:
             for header, content in read_members(joined):
                 parents, name = split_parents(result_name(header.name))
-                if not name or header.is_link:  # Results have no links, unless a hostile worker has made the archive.
+                # Results contain no symlinks unless a malicious worker built the archive.
+                if not name or header.is_link:
                     continue
                 is_name_taken = parents and header.is_file and is_taken(name)
                 tree.add(header if is_name_taken else replace(header, name=name), content, note_sent)
@@ -209,7 +212,7 @@ class Staging:
 
     @contextlib.contextmanager
     def redirected_to(self, directory: str) -> Iterator[None]:
-        """Unpack into another directory meanwhile. Call `set_sent` when the files have been moved to their places."""
+        """Temporarily unpack into another directory. Call `set_sent` once the files have been moved into place."""
         own = self._directory
         self._directory = directory
         try:
@@ -218,10 +221,10 @@ class Staging:
             self._directory = own
 
     def set_sent(self, names: Sequence[str], applied: Collection[str]) -> None:
-        """Replace the record of sent files: in a resumed directory, only `names` are still as the user sent them.
+        """Replace the record of sent files for a resumed directory, in which only `names` are unmodified.
 
-        `applied` are all sent files that the directory has received, including those that the task has since deleted.
-        A link to a regular file counts as unchanged only if that file is among the names too.
+        `applied` lists every sent file that the directory has received, including any that the task has since deleted.
+        A symlink to a regular file counts as unchanged only if that file is also in `names`.
         """
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
         states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
@@ -235,7 +238,7 @@ class Staging:
 
     @contextlib.contextmanager
     def new_tree(self, directory: str, *, is_read_only: bool = False) -> Iterator[NewTree]:
-        """Yield a tree for any empty directory, and finish it afterwards."""
+        """Yield a NewTree for an empty directory, and finish it on exit."""
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             tree = NewTree(descriptor, self._on_bytes, is_read_only=is_read_only)
@@ -246,7 +249,7 @@ class Staging:
 
     @contextlib.contextmanager
     def changes_as_sent(self) -> Iterator[None]:
-        """Treat what is written meanwhile as if it had been sent. What a build makes is no result of the command."""
+        """Treat files written inside the block as sent, so that build output does not count as the command's result."""
         before = dict(self._file_states())
         yield
         built = {name: state for name, state in self._file_states() if before.get(name) != state}
@@ -261,10 +264,10 @@ class Staging:
                 yield prefix + name, state_behind_link(f"{parent}/{name}")
 
     def link_data(self, name: str, target: str, modified_ns: int | None, *, is_again: bool = False) -> None:
-        """Give the task a link to data that it shares with other tasks. The link gets the time `modified_ns`, if any.
+        """Create a symlink to data shared with other tasks, and set its mtime if `modified_ns` is given.
 
-        `is_again` is for the directory of an earlier attempt. Its link is replaced, but not what its command has put
-        in that place.
+        `is_resumed` is for an earlier attempt's directory. An existing symlink is replaced, but anything else that the
+        command put there is left alone.
         """
         path = f"{self._directory}/{name}"
         if is_again and os.path.lexists(path):
@@ -281,9 +284,9 @@ class Staging:
         _set_time(path, modified_ns)
 
     def link_tree(self, source: str, destination: str, modified_ns: int | None, touched: Mapping[str, int]) -> None:
-        """Copy a file or a directory with hard links, as `cp -al` does. Directories get `modified_ns`, if any.
+        """Copy a file or directory using hard links, like `cp -al`. Directories get `modified_ns`, if given.
 
-        `touched` has other modification times for some files, by their path in `source`. Those are real copies.
+        `touched` overrides the mtime of some files, by their path in `source`. Those files are really copied.
         """
         self._on_bytes(0)
         mode = os.lstat(source).st_mode
@@ -300,15 +303,15 @@ class Staging:
             os.link(source, destination, follow_symlinks=False)
 
     def copy_input(self, descriptor: int, file: BinaryIO) -> None:
-        """Copy a file that the command reads. The original belongs to the daemon, and must stay as it is."""
+        """Copy a file for the command to read. The original belongs to the daemon and must not be modified."""
         self.require_space([descriptor])
         with self.open_stored(descriptor) as original:
             shutil.copyfileobj(original, file)
 
     def find_results(self, warn: Callable[[str], None], *, status: int | None) -> list[Member]:
-        """The members of the archive to return: what matches the patterns, unless it was sent and has not changed.
+        """Return the members of the result archive: files that match the patterns, except unmodified sent files.
 
-        `status` is the exit code of the command, or its negative signal number.
+        `status` is the command's exit code, or the negated signal number.
         """
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
@@ -318,19 +321,19 @@ class Staging:
         search.run()
         self.has_matched_all = not search.unmatched
         self.manifest = search.manifest(self._sent_archives)
-        if self._transfer.is_entry:  # All tasks of a sweep share their sent files, so none of them speaks for these.
+        if self._transfer.is_entry:  # Array tasks share their sent files, so no single one may report changes to them.
             self.manifest = self.manifest.summary()
         followed = (link.member for link in search.links if link.behind)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
-        if search.unmatched and status == 0:  # After a failure, this would only repeat that failure.
+        if search.unmatched and status == 0:  # After a failure, this warning would be redundant.
             hint = "; files of --data are never returned" if self._transfer.data else ""
             warn(f"no file matches --fetch {shlex.join(search.unmatched)}{hint}")
         return search.members()
 
     def known_files(self, *, with_results: bool = False) -> KnownFiles:
-        """Return the files that the worker need not keep for the user: those that were sent or installed.
+        """Return the sent and installed files, which the worker does not need to retain for the user.
 
-        With `with_results`, also include the readable files that `find_results` has found.
+        With `with_results`, also include the readable files that `find_results` found.
         """
         results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
         links = {name: header.target for name, header in self._sent_links.items()}
@@ -350,7 +353,7 @@ class Staging:
             raise OSError(errno.ENOSPC, text)
 
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Open a stored file for reading. If its hash is in `names`, closing verifies it and may raise FilesDamaged."""
+        """Open a stored file for reading. If its digest is known, closing verifies it and may raise FilesDamaged."""
         if descriptor in self._archive_names:
             return verified(descriptor, self._archive_names[descriptor])
         return open(descriptor, "rb", closefd=False)

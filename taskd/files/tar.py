@@ -1,7 +1,7 @@
-"""The headers of tar files: written in the pax format, and read in the pax, ustar and GNU formats. See pax(1p).
+"""Encodes tar headers in the pax format, and parses the pax, ustar and GNU formats. See pax(1p).
 
-Python's `tarfile` needs more time for the headers of a small file than the kernel needs to store the file. Tests
-compare this module with `tarfile` and with GNU tar.
+For small files, Python's `tarfile` spends more time on the headers than the kernel does on storing the file. Tests
+compare this module with `tarfile` and GNU tar.
 """
 
 from __future__ import annotations
@@ -18,80 +18,77 @@ from msgspec import Struct
 from taskd.errors import ProtocolError
 
 BLOCK_BYTES = 512
-END = bytes(2 * BLOCK_BYTES)  # The end of an archive, and so also an empty archive.
+END = bytes(2 * BLOCK_BYTES)  # The end-of-archive marker, which by itself is an empty archive.
 NS_PER_S = 10**9
 PATH_BYTES_MAX = 4096  # Linux rejects longer paths.
-EXTENSION_BYTES_MAX = 16 << 10  # Size of one pax header, or of one long name in GNU tar.
+EXTENSION_BYTES_MAX = 16 << 10  # Limit for one pax header, or one GNU long name.
 PAX_KEYS_MAX = 100  # Keys in the pax headers of one member.
 FILE_BYTES_MAX = 1 << 50
-PERMISSIONS = 0o777  # The bits of a mode that travel: not set-user-id, set-group-id or sticky.
+PERMISSIONS = 0o777  # The mode bits that are transferred: not setuid, setgid or sticky.
 READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
 
-# Name, mode, user, group, size, time, checksum, type, link target, format, and the beginning of a long name.
+# Name, mode, UID, GID, size, mtime, checksum, type flag, link target, magic, and name prefix.
 _FIELDS = struct.Struct("100s8s8s8s12s12s8sc100s8s80x155s12x")
 _CHECKSUM = slice(148, 156)
 _NO_CHECKSUM = b" " * 8
 _NO_OWNER = b"0000000"
 _USTAR = b"ustar\x0000"
 _NAME_BYTES = 100
-_NUMBER_MAX = 8**11 - 1  # The largest size or time that fits into its field. Later times are reduced to this one.
+_NUMBER_MAX = 8**11 - 1  # The largest size or time that fits in its field. Later times are clamped to this.
 _PAX = b"x"
 _FLAGS = {stat.S_IFREG: b"0", stat.S_IFLNK: b"2", stat.S_IFDIR: b"5"}
 _TYPES = {flag: kind for kind, flag in _FLAGS.items()} | {b"\0": stat.S_IFREG, b"7": stat.S_IFREG}
-_GNU_KEYS = {b"L": b"path", b"K": b"linkpath"}  # GNU's types of headers, with the pax key that has the same meaning.
+_GNU_KEYS = {b"L": b"path", b"K": b"linkpath"}  # GNU header types and their equivalent pax keys.
 _UNSUPPORTED_FLAGS = (b"1", b"S")  # hard links and sparse files
 _PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
 _PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]{0,30}))?")
 
 
 class Header(Struct, gc=False):
-    """What an archive says about a file, a directory or a link."""
+    """The metadata of a file, directory or symlink in an archive."""
 
     name: str
-    mode: int  # the type and the permissions, as in `st_mode`. Devices and pipes have no type.
+    mode: int  # type and permissions, as in `st_mode`; devices and FIFOs have no type
     size: int = 0  # of the content, in bytes
-    modified_ns: int = 0  # since 1970
-    target: str = ""  # of a link
+    modified_ns: int = 0  # since the epoch
+    target: str = ""  # symlink target
 
     @property
     def is_file(self) -> bool:
-        """Whether this is a regular file."""
         return stat.S_ISREG(self.mode)
 
     @property
     def is_directory(self) -> bool:
-        """Whether this is a directory."""
         return stat.S_ISDIR(self.mode)
 
     @property
     def is_link(self) -> bool:
-        """Whether this is a symbolic link."""
         return stat.S_ISLNK(self.mode)
 
 
 def padding(size: int) -> bytes:
-    """What follows content of this size, up to the next header."""
+    """Return the padding between content of this size and the next header."""
     return bytes(-size % BLOCK_BYTES)
 
 
 def name_bytes(name: str) -> bytes:
-    """A name as archives have it. A name that is not UTF-8 keeps its bytes."""
+    """Encode a name for an archive. Non-UTF-8 names keep their original bytes."""
     return name.encode("utf-8", "surrogateescape")
 
 
 def name_text(name: bytes) -> str:
-    """The reverse of `name_bytes`."""
+    """Decode a name from an archive. The inverse of `name_bytes`."""
     return name.decode("utf-8", "surrogateescape")
 
 
 def encode(header: Header) -> bytes:
-    """The blocks that come before the content of a file, directory or link."""
+    """Encode the header blocks for a file, directory or symlink."""
     name = name_bytes(header.name)
     target = name_bytes(header.target)
     seconds, nanoseconds = divmod(max(0, header.modified_ns), NS_PER_S)
     seconds = min(seconds, _NUMBER_MAX)
     records = b""
-    if nanoseconds:  # `make` compares fractions of seconds too.
+    if nanoseconds:  # `make` compares subsecond timestamps.
         records += _pax_record(b"mtime", b"%d.%09d" % (seconds, nanoseconds))
     if len(name) > _NAME_BYTES or not name.isascii():
         records += _pax_record(b"path", name)
@@ -109,7 +106,7 @@ def encode(header: Header) -> bytes:
 
 @lru_cache(maxsize=256)
 def _pax_block(size: int) -> bytes:
-    """The header block that announces `size` bytes of pax records."""
+    """Encode the header block that precedes `size` bytes of pax records."""
     return _block(b"././@PaxHeader", mode=0, size=size, seconds=0, flag=_PAX, target=b"")
 
 
@@ -121,7 +118,7 @@ def _block(name: bytes, mode: int, size: int, seconds: int, flag: bytes, target:
 
 
 def _sum_of(block: bytes) -> int:
-    """The sum of a block's bytes, for its checksum. Most are zeros, and dropping those first is faster."""
+    """Sum a block's bytes for its checksum. Most are zero, and dropping those first is faster."""
     return sum(block.translate(None, b"\0"))
 
 
@@ -133,7 +130,7 @@ def _pax_record(key: bytes, value: bytes) -> bytes:
 
 
 def headers(file: BinaryIO) -> Iterator[Header]:
-    """The header of each member. The caller reads the content and the padding after each. Raises ProtocolError."""
+    """Yield each member's header. The caller must read the content and padding after each. Raises ProtocolError."""
     extended: dict[bytes, bytes] = {}  # values from pax or GNU extension headers, which override the next header
     while (block := read_exactly(file, BLOCK_BYTES)) != END[:BLOCK_BYTES]:
         flag, name, mode, size, seconds, target = _read_block(block)
@@ -162,9 +159,9 @@ def headers(file: BinaryIO) -> Iterator[Header]:
         yield Header(name_text(name), kind | mode & PERMISSIONS, size, modified_ns, name_text(target))
 
 
-@lru_cache(maxsize=8)  # Most pax headers of an archive begin with the same block.
+@lru_cache(maxsize=8)  # Most pax headers in an archive start with the same block.
 def _read_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
-    """The type, name, mode, size, time and link target. Raises ProtocolError."""
+    """Parse a header block into (type flag, name, mode, size, mtime, link target). Raises ProtocolError."""
     name, mode, _, _, size, seconds, checksum, flag, target, form, prefix = _FIELDS.unpack(block)
     if _number(checksum) != _sum_of(block) - sum(checksum) + sum(_NO_CHECKSUM):
         raise ProtocolError("this is not a tar archive: a checksum is wrong")
@@ -175,7 +172,7 @@ def _read_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:
-    """Raises ProtocolError if the file ends earlier."""
+    """Read exactly `size` bytes. Raises ProtocolError on a short read."""
     if len(data := file.read(size)) < size:
         raise ProtocolError("the archive is incomplete")
     return data
@@ -186,7 +183,7 @@ def _until_nul(field: bytes) -> bytes:
 
 
 def _number(field: bytes) -> int:
-    """An octal number, or a binary one as GNU tar writes it for large values. Raises ProtocolError."""
+    """Parse an octal field, or the binary form that GNU tar uses for large values. Raises ProtocolError."""
     if field[0] >= 0x80:
         return int.from_bytes(field[1:]) if field[0] == 0x80 else int.from_bytes(field, signed=True)
     try:
@@ -196,7 +193,7 @@ def _number(field: bytes) -> int:
 
 
 def _billionths(text: bytes) -> int:
-    """A decimal number of a pax header, times 10**9. Raises ProtocolError."""
+    """Parse a decimal pax value and scale it by 10**9. Raises ProtocolError."""
     found = _PAX_NUMBER.fullmatch(text)
     if found is None:
         raise ProtocolError("the archive is damaged: a size or a time in it is not a number")
@@ -204,7 +201,7 @@ def _billionths(text: bytes) -> int:
 
 
 def _pax_records(data: bytes) -> dict[bytes, bytes]:
-    """The records `LENGTH KEY=VALUE` of a pax header. Raises ProtocolError."""
+    """Parse the `LENGTH KEY=VALUE` records of a pax header. Raises ProtocolError."""
     damaged = "the archive is damaged: a pax header in it cannot be read"
     records = {}
     while data:
@@ -212,7 +209,7 @@ def _pax_records(data: bytes) -> dict[bytes, bytes]:
         if start is None:
             raise ProtocolError(damaged)
         digits, key = start.groups()
-        length = int(digits)  # of the whole record, with its line break
+        length = int(digits)  # of the whole record, including its newline
         if not start.end() < length <= len(data):
             raise ProtocolError(damaged)
         records[key] = data[start.end() : length - 1]

@@ -1,4 +1,4 @@
-"""Sends the results and the copies of one attempt to the file store. This runs in the shim, and blocks."""
+"""Uploads an attempt's results and snapshots to the file store. Runs in the shim, using blocking I/O."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import COMPRESSED_BYTES_MAX, OptionalArchiveName
 
-# The store is asked for room before more than this is read. A sparse file can have petabytes.
+# Check for space in the store before reading more than this. A sparse file can be petabytes long.
 UNCHECKED_BYTES_MAX = 256 << 20
-PROGRESS_S = 0.5  # The time between two reports of progress.
-COPY_HEADER = "X-Taskd-Copy"  # The archive belongs to a task with `resume`: see CopyId.
+PROGRESS_S = 0.5
+COPY_HEADER = "X-Taskd-Copy"  # The archive belongs to a `resume` task: see CopyId.
 _ERRORS: dict[int, type[TaskdError]] = {404: NotFound, 409: Conflict, 429: Unavailable, 503: Unavailable, 507: DiskFull}
 
 Step = Literal["packs", "sends"]
@@ -34,17 +34,17 @@ Wait = Callable[[TaskdError], None]
 
 
 class DeliveryProgress(Struct, array_like=True, frozen=True):
-    """How far the results of an attempt have come."""
+    """The progress of an attempt's result or snapshot upload."""
 
-    files: int  # 0 for a copy of the directory
+    files: int  # 0 for a snapshot
     size_bytes: int
     first_name: str
     step: Step
-    fraction: float  # of this step, from 0 to 1. Above 0 only if bytes have moved since the last report.
+    fraction: float  # of this step, from 0 to 1; nonzero only if there was progress since the last report
     waits_because: str = ""
     is_store_full: bool = False
-    part: int = 0  # A copy has several parts, and `fraction` starts again for each.
-    archive: OptionalArchiveName = ""  # the results, while the store is receiving them
+    part: int = 0  # A snapshot has several parts, and `fraction` restarts for each.
+    archive: OptionalArchiveName = ""  # the result archive, while the store is receiving it
 
     def waiting(self, error: TaskdError) -> DeliveryProgress:
         """Return a report that the upload has stalled because of this error."""
@@ -53,9 +53,9 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
 
 
 class StoreConnection:
-    """Requests to this machine's file process, each tried once.
+    """Sends requests to the local file server, without retries.
 
-    Methods raise OSError and TaskdError. After Unavailable and DiskFull, the same request can succeed later.
+    Methods raise OSError and TaskdError. Unavailable and DiskFull are retryable.
     """
 
     def __init__(self, transfer: FileTransfer, copy: CopyId | None) -> None:
@@ -64,17 +64,17 @@ class StoreConnection:
         self._socket: socket.socket | None = None
 
     def interrupt(self) -> None:
-        """From another thread: let the present request fail."""
+        """Make the current request fail. Call this from another thread."""
         if (connection := self._socket) is not None:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
-        """Send one request about the archive `name`, and raise the matching error unless it succeeds.
+        """Send one request for the archive `name`, and raise the corresponding error if it fails.
 
-        `write` sends the body only when the leader has accepted its size, so a refusal never looks like progress.
+        `write` is called only after the leader has accepted the size, so a rejection never looks like progress.
         """
-        status = 503  # stays if the file process cannot be reached
+        status = 503  # used if the file server is unreachable
         text = b""
         with contextlib.suppress(ConnectionError, FileNotFoundError):
             status, text = self._exchange(self._head(method, name, size_bytes), write)
@@ -92,7 +92,7 @@ class StoreConnection:
         return "\r\n".join([*lines, "", ""]).encode()
 
     def _exchange(self, head: bytes, write: WriteArchive) -> tuple[int, bytes]:
-        """Send the head, and the body after "100 Continue". Returns the status and body of the final response."""
+        """Send the head, then the body after "100 Continue". Return the final response's status and body."""
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
             self._socket = connection
             connection.connect(self._transfer.socket)
@@ -100,21 +100,21 @@ class StoreConnection:
             status, body = _read_response(answer)
             if status != 100:
                 return status, body
-            # If the daemon stops reading, its answer has the reason.
+            # If the daemon stops reading, its response explains why.
             with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
                 write(request)
             return _read_response(answer)
 
 
 class ResultUpload:
-    """The results of one attempt on their way to the store.
+    """Uploads one attempt's results to the store.
 
     Args:
-        found: The members of the archive. It may have none if there is a `manifest`.
-        on_progress: Called while bytes move, and before each wait.
-        wait: Called with the error while a daemon, a scheduler or disk space is missing. It pauses before the next
+        members: The archive's members. May be empty if there is a `manifest`.
+        on_progress: Called during the transfer and before each wait.
+        wait: Called with the error while a daemon, a scheduler or disk space is unavailable. It sleeps before the next
             try, or raises to give up.
-        copy: For a task with `resume`: see CopyId.
+        snapshot_id: For a `resume` task: see CopyId.
     """
 
     def __init__(
@@ -141,13 +141,13 @@ class ResultUpload:
         )
 
     def run(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
-        """Pack and deliver the results, and return their description; None if no file can be read.
+        """Pack and deliver the results. Return their description, or None if no file is readable.
 
-        A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
-        twice, first to compute its name and then for sending, so that it needs no space on this disk. `warn` gets a
-        sentence for each file that cannot be read.
+        A small archive is inlined in the report. A larger one is in the file store when this returns. It is packed
+        twice, once to compute its digest and once to send it, so that it needs no local disk space. `warn` is called
+        with a message for each unreadable file.
 
-        Raises OSError, TaskdError, and what `wait` raises.
+        Raises OSError, TaskdError, and whatever `wait` raises.
         """
         size_bytes = self._progress.size_bytes
         if size_bytes > UNCHECKED_BYTES_MAX:
@@ -166,9 +166,9 @@ class ResultUpload:
         return ReturnedFiles(archive.name, archive.bytes, count)
 
     def _store(self, name: str, size_bytes: int, pack: WriteArchive) -> None:
-        """Upload the archive that `pack` writes, and retry while the store is unavailable or full.
+        """Upload the archive that `pack` writes, retrying while the store is unavailable or full.
 
-        The leader checks the bytes against the hash in `name`. A mismatch means that a file changed after the hashing.
+        The leader verifies the bytes against the digest `name`. A mismatch means that a file changed after hashing.
         """
         changed = TaskdError("a file changed while it was being sent: copy it into the task's directory first")
 
@@ -196,7 +196,7 @@ class ResultUpload:
 
 
 class CopyUpload:
-    """The archives of one copy on their way to the store. This is a CopyStore.
+    """Uploads the archives of one snapshot. Implements CopyStore.
 
     `on_progress` and `wait` are as in ResultUpload.
     """
@@ -216,12 +216,12 @@ class CopyUpload:
         self._error: TaskdError | None = None
 
     def abort(self, error: TaskdError) -> None:
-        """Make all methods raise this error. Call this from another thread, again and again until one has."""
+        """Make all methods raise `error`. Call this from another thread, repeatedly until one of them has raised."""
         self._error = error
         self._connection.interrupt()
 
     def on_bytes(self, size_bytes: int) -> None:
-        """Count bytes that were read from the directory, and report progress at intervals. Raises after `abort`.
+        """Count bytes read from the directory, and report progress periodically. Raises after `abort`.
 
         The total is not known in advance, so each report presents the bytes so far as a new, completed part.
         """
@@ -252,7 +252,7 @@ class CopyUpload:
         return archive.name
 
     def has(self, name: str) -> bool:
-        """Whether the store still has an archive. Asking also renews it, so that it stays for the next copy."""
+        """Whether the store still has an archive. This also renews it for the next snapshot."""
         try:
             self._request("POST", name)
         except NotFound:
@@ -263,7 +263,7 @@ class CopyUpload:
         self._request("DELETE", name)
 
     def _request(self, method: str, name: str, size_bytes: int = 0, write: WriteArchive = lambda _: None) -> None:
-        """Send a request, and retry while the store is unavailable or full, until `wait` raises or it is aborted."""
+        """Send a request, retrying while the store is unavailable or full, until `wait` raises or `abort` is called."""
         while True:
             self._raise_if_aborted()
             try:
@@ -274,7 +274,7 @@ class CopyUpload:
                 self._wait(error)
 
     def _begin_part(self, size_bytes: int) -> None:
-        """Make the following progress reports refer to a new part of the copy, of this size."""
+        """Start reporting progress for a new part of the snapshot."""
         self._progress = replace(self._progress, size_bytes=size_bytes, part=self._progress.part + 1)
 
     def _report(self, step: Step, fraction: float) -> None:
@@ -287,7 +287,7 @@ class CopyUpload:
 
 
 class _ProgressSink:
-    """Passes bytes on to a file, and reports at intervals which fraction of `total_bytes` it has taken."""
+    """Forwards writes to a file and periodically reports the fraction of `total_bytes` written."""
 
     def __init__(self, file: Sink, total_bytes: int, report: Callable[[float], None]) -> None:
         self._file = file
@@ -305,7 +305,7 @@ class _ProgressSink:
 
 
 class _FirstBytes:
-    """Keeps the start of an archive. That is all of it, if the archive is small enough for a report."""
+    """Keeps the start of an archive, which is all of it if the archive is small enough to inline."""
 
     content = b""
 
@@ -315,7 +315,7 @@ class _FirstBytes:
 
 
 def _read_response(answer: BinaryIO) -> tuple[int, bytes]:
-    """The status and the body of the next HTTP response. A connection that was closed counts as 503."""
+    """Read the status and body of the next HTTP response. A closed connection counts as 503."""
     _, _, status = answer.readline().partition(b" ")
     length = 0
     while header := answer.readline().strip():

@@ -1,4 +1,4 @@
-"""Compares a stored file with its name, which is the SHA-256 of its bytes, while the file is read."""
+"""Verifies a stored file against its name, which is its SHA-256, while it is being read."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PART_BYTES = 1 << 20
 
 
 class VerifyingReader(io.FileIO):
-    """Reads an open file, and hashes the bytes that are read in order. `verify` reads the others.
+    """Reads an open file and hashes the bytes that are read sequentially. `verify` reads the rest.
 
     Closing the reader leaves the descriptor open.
     """
@@ -45,11 +45,11 @@ class VerifyingReader(io.FileIO):
         return part
 
     def read_unhashed(self) -> bytes:
-        """The next part that was not hashed yet; empty at the end of the file. Raises FilesDamaged, OSError."""
+        """Read and hash the next unhashed chunk. Returns b"" at EOF. Raises FilesDamaged, OSError."""
         return self.read_at(self._hasher.bytes, PART_BYTES)
 
     def verify(self) -> None:
-        """Raises FilesDamaged if the bytes of the whole file do not match its name, and OSError."""
+        """Hash the rest of the file. Raises FilesDamaged if the digest does not match its name, or OSError."""
         while self.read_unhashed():
             pass
         if self._hasher.name != self._name:
@@ -57,7 +57,7 @@ class VerifyingReader(io.FileIO):
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = PART_BYTES) -> bytes:
-    """Read a part of a stored file. Raises FilesDamaged if the disk cannot read it, and OSError."""
+    """Read a range of a stored file. Raises FilesDamaged on a disk read error (EIO), otherwise OSError."""
     try:
         return os.pread(descriptor, size, start)
     except OSError as error:
@@ -70,7 +70,7 @@ def read_stored(descriptor: int, name: str, start: int, size: int = PART_BYTES) 
 def verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
     """Yield a stored file for reading. Raises FilesDamaged afterwards if the file does not match its name.
 
-    The file is also verified if the block fails, because damage can cause any error of unpacking.
+    The file is also verified if the block fails, because damage can cause any kind of unpacking error.
     """
     reader = VerifyingReader(descriptor, name)
     with io.BufferedReader(reader, READ_BYTES) as file:

@@ -1,4 +1,4 @@
-"""Writes members of archives among files that are already there: the user's own, or those that a task has sent."""
+"""Writes archive members into a directory that already has files, either the user's or those sent with a task."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from taskd.files.archive import BACKUP_NAME, OURS
 from taskd.files.tar import PERMISSIONS, READ_BY_OTHERS, Header
 
-SYNCED_SINGLY_MAX = 100  # For more files, it is quicker to write all changes of their file system.
+SYNCED_SINGLY_MAX = 100  # For more files, syncing the whole file system is faster.
 
 OnBytes = Callable[[int], object]
 
 
 def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
-    """Write to an open file, and call `on_bytes` with the size of each piece. Raises ProtocolError, OSError."""
+    """Write chunks to a descriptor, calling `on_bytes` with each chunk's size. Raises ProtocolError, OSError."""
     written = 0
     for piece in content:
         written = os.write(descriptor, piece)
@@ -32,23 +32,23 @@ def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) 
 def replace_file(
     path: str, header: Header, content: Iterable[bytes], before_replace: Callable[[], object] = lambda: None
 ) -> None:
-    """Write a regular file completely or not at all, in place of any older one.
+    """Atomically write a regular file, replacing any existing one.
 
-    The permissions are limited by those of the older file. The umask applies too, unless that was a regular file with
-    the same owner and group. Missing directories are created, and links to directories are followed.
-    `before_replace` is called when the new file is complete, and can move the older one away.
+    The permissions are limited by those of the existing file. The umask also applies, unless the existing file was a
+    regular file with the same owner and group. Missing directories are created, and directory symlinks are followed.
+    `before_replace` is called once the new file is complete, and may move the old one away.
 
-    Raises ProtocolError, and OSError with this path.
+    Raises ProtocolError, and OSError with `path` as its file name.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     permissions = header.mode & PERMISSIONS & _allowed_by(path)
-    if sys.platform == "win32":  # There, a file without a write bit could not be replaced later.
+    if sys.platform == "win32":  # On Windows, a read-only file could not be replaced later.
         flags |= os.O_BINARY
         permissions = 0o666
     with _renamed_to(path) as temporary:
         descriptor = os.open(temporary, flags, permissions)
         try:
-            with contextlib.suppress(OSError):  # There is no older file, or the file system has no permissions.
+            with contextlib.suppress(OSError):  # There is no existing file, or the file system has no permissions.
                 is_alike = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
                 if sys.platform != "win32" and is_alike:
                     os.fchmod(descriptor, permissions)
@@ -60,9 +60,9 @@ def replace_file(
 
 
 def update_metadata(path: str, header: Header) -> None:
-    """Give a file with the content of `header` its time and permissions, as `replace_file` would. Raises OSError.
+    """Apply the mtime and permissions in `header` to a file with identical content, as `replace_file` would.
 
-    A link and its target stay as they are.
+    Symlinks and their targets are left unchanged. Raises OSError.
     """
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
@@ -76,7 +76,7 @@ def update_metadata(path: str, header: Header) -> None:
 
 
 def _set_time_if_allowed(path: str, modified_ns: int) -> None:
-    """Only a file's owner may set its time, and a Windows share or a USB disk may give all files to another user."""
+    """Set the mtime if permitted. Only the owner may, and a Windows share or USB disk may assign another owner."""
     try:
         os.utime(path, ns=(modified_ns, modified_ns))
     except OSError as error:
@@ -85,9 +85,9 @@ def _set_time_if_allowed(path: str, modified_ns: int) -> None:
 
 
 def _allowed_by(path: str) -> int:
-    """Return the mask of permissions for a file that replaces `path`, so that other users gain no access.
+    """Return the permission mask for a file that replaces `path`, so that other users gain no access.
 
-    Those who may read the old file may also execute the new one. Without an old file, all permissions are allowed.
+    Anyone who can read the old file may execute the new one. If there is no old file, all permissions are allowed.
     """
     try:
         mode = os.stat(path).st_mode
@@ -102,10 +102,10 @@ def _type_and_owners(status: os.stat_result) -> tuple[int, int, int]:
 
 
 def make_durable(paths: Collection[str]) -> None:
-    """Wait until these files and their names are on their disks. Raises OSError if a disk has not taken them."""
+    """Sync these files and their directory entries to disk. Raises OSError if a write failed."""
     directories = set() if sys.platform == "win32" else {os.path.dirname(os.path.abspath(path)) for path in paths}
     if sys.platform == "linux" and len(paths) > SYNCED_SINGLY_MAX:
-        from taskd.util.system.linux import sync_file_system  # noqa: PLC0415  # Other systems cannot load that module.
+        from taskd.util.system.linux import sync_file_system  # noqa: PLC0415 # That module only loads on Linux.
 
         for directory in {os.stat(it).st_dev: it for it in directories if os.path.isdir(it)}.values():
             _sync(directory, sync_file_system)
@@ -115,7 +115,7 @@ def make_durable(paths: Collection[str]) -> None:
 
 
 def _sync(path: str, sync: Callable[[int], None]) -> None:
-    """Open a path and call `sync` on it. Raises only the errors that mean that data has not reached the disk."""
+    """Open a path and call `sync` on it. Raises only errors that mean that the data did not reach the disk."""
     try:
         descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
         try:
@@ -123,7 +123,7 @@ def _sync(path: str, sync: Callable[[int], None]) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
-        # After any other error, the user has moved the file, may not read it, or its file system has no such call.
+        # Other errors mean that the file was moved, is unreadable, or is on a file system that cannot sync.
         if error.errno in (errno.EIO, errno.ENOSPC, errno.EDQUOT):
             raise OSError(error.errno, error.strerror, path) from None
 

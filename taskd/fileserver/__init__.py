@@ -1,1 +1,1 @@
-"""The process that stores the files of tasks, and moves them between nodes."""
+"""The file server, a process that stores task files and transfers them between nodes."""

@@ -1,7 +1,7 @@
-"""Checks that an upload from a machine with only the worker key belongs to an attempt that was assigned to it.
+"""Verifies that an upload from a machine with only the worker key belongs to an attempt assigned to that machine.
 
-The leader's file process asks its daemon, which reads the row of the task. Every scheduler has that row, and it also
-lists lost attempts. So the answer depends neither on who has assigned the attempt, nor on the worker's connection.
+The leader's file server queries its daemon, which reads the task's row. Every scheduler has that row, and it lists lost
+attempts too, so the verdict does not depend on which leader assigned the attempt or on the worker's connection.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ ANSWER_S = 10.0
 
 class ClaimVerdict(Enum):
     ASSIGNED = "assigned"
-    OF_WORKER = "of_worker"  # The attempt is assigned too, but a worker key may have invented its task and its owner.
+    OF_WORKER = "of_worker"  # Also assigned, but a worker key may have invented the task and its owner.
     REFUTED = "refuted"
-    UNKNOWN = "unknown"  # A new leader may still get the row of the attempt.
+    UNKNOWN = "unknown"  # A new leader may not have received the attempt's row yet.
 
 
 class AttemptClaim(Struct, frozen=True, tag=True):
-    """What a node says about its upload."""
+    """A node's claim about which attempt its upload belongs to."""
 
     node_id: int
     task_id: bytes
@@ -39,17 +39,17 @@ class AttemptClaim(Struct, frozen=True, tag=True):
 
 
 class CheckedClaim(Struct, frozen=True, tag=True):
-    """The daemon's answer."""
+    """The daemon's response to an AttemptClaim."""
 
     claim: AttemptClaim
     verdict: ClaimVerdict
 
 
 def judge_claim(claim: AttemptClaim, row: TaskRow) -> ClaimVerdict:
-    """Decide from the task's row whether the uploading node was really assigned the attempt that it names.
+    """Check against the task's row whether the uploading node was really assigned the attempt that it claims.
 
-    The attempt must be running or presumed lost. A copy of a directory must also carry the fence of that attempt, and
-    must not name another task's chain of retries.
+    The attempt must be running or presumed lost. A snapshot must also carry that attempt's fence, and must not
+    reference another task's retry chain.
     """
     if row.state == SUCCEEDED or row.owner != claim.owner:
         return ClaimVerdict.REFUTED
@@ -69,7 +69,7 @@ def judge_claim(claim: AttemptClaim, row: TaskRow) -> ClaimVerdict:
 
 
 class ClaimChecks:
-    """The side of the file process. It asks one question at a time, so that no worker can flood the daemon."""
+    """Sends the file server's claim checks to the daemon one at a time, so that workers cannot flood it."""
 
     def __init__(self, send: Callable[[AttemptClaim], None]) -> None:
         self._send = send
@@ -78,7 +78,7 @@ class ClaimChecks:
         self._is_answered = asyncio.Event()
 
     async def check(self, claim: AttemptClaim) -> ClaimVerdict:
-        """Ask the daemon for its verdict on a claim. Returns UNKNOWN if it does not answer in time."""
+        """Request the daemon's verdict on a claim. Returns UNKNOWN on timeout."""
         try:
             async with asyncio.timeout(ANSWER_S), self._lock:
                 self._send(claim)

@@ -1,15 +1,16 @@
-"""A directory of archives, each named by the SHA-256 of its bytes. A scheduler stores what tasks need and return; a
-worker caches what it fetched, and removes the oldest first.
+"""Content-addressed archive store: a directory of archives, each named by its SHA-256.
 
-The modification time of an archive is the time of its last use. An archive that no task has named so far is backdated,
-so that it expires in an hour. On a scheduler, the file NAME.sender records who is charged for the archive NAME.
+A scheduler stores task inputs and results. A worker caches what it has fetched, evicting the least recently used first.
 
-A task with `resume` stores *copies* of its directory, and the last copy is its *state*. An archive is *safe* from
-deletion while a schedule or an unfinished or recent task refers to it. After that, results and states become *old*.
-They lie in the folders old-results and old-states, with the end of their task as the modification time. They count for
-no limit, and are evicted when their space is needed (eviction.py). Any use moves an old archive back.
+An archive's mtime is its last-use time. An archive that no task has referenced yet is backdated so that it expires in
+an hour. On a scheduler, the file NAME.sender records who is charged for the archive NAME.
 
-An archive is *cleaned* if a user has deleted it with `taskd clean`.
+A `resume` task stores snapshots of its directory, and the last snapshot is its *state*. An archive is *protected* from
+deletion while a schedule or an unfinished or recent task references it. After that, results and states become
+*evictable*: they move to the directories old-results and old-states, with the task's finish time as their mtime. They
+count against no quota and are evicted when the space is needed (eviction.py). Any use moves them back.
+
+An archive is *cleaned* if a user deleted it with `taskd clean`.
 """
 
 from __future__ import annotations
@@ -47,27 +48,27 @@ from taskd.util.system.private_files import sync_directory
 
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
 UNNAMED_S = 3600.0
-FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
-RELEASED_UTC = 0.0  # A released archive gets this time of last use, so that it counts as expired.
-EXPIRED_UTC = 1.0  # Like RELEASED_UTC, but finished tasks keep the archive too.
-SPARE_UTC = 2.0  # Like EXPIRED_UTC, for an archive that only an older copy of a task's directory names.
-DISK_SHARE = 0.25  # The part of its disk that a store may fill, unless files_max is set.
-USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
-USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
-# The part of the store that submitted files may fill. The rest is for results, so that they still fit.
+FOR_EVER_S = 3660 * 86_400.0  # Archive retention when finished tasks are kept forever.
+RELEASED_UTC = 0.0  # Last-use time given to a released archive, so that it counts as expired.
+EXPIRED_UTC = 1.0  # Like RELEASED_UTC, but finished tasks also keep the archive alive.
+SPARE_UTC = 2.0  # Like EXPIRED_UTC, for an archive referenced only by an older snapshot.
+DISK_SHARE = 0.25  # Fraction of the disk that a store may fill, unless files_max is set.
+USER_SHARE = 0.75  # One user's share of the space not used by others, so that the next user always finds some.
+USERS_SENT_SHARE = 0.85  # Fraction of the store that users' uploads may fill. Administrators can upload more.
+# Fraction of the store that submitted files may fill. The rest is reserved for results.
 SENT_SHARE = 0.9
-# The part of the store that one machine with only a worker key may fill. See attempt_claims.py for what does not count.
+# Fraction of the store that one machine with only a worker key may fill. See attempt_claims.py for exemptions.
 SOURCE_SHARE = 0.25
-FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
+FILE_BYTES = 4096  # Charged per archive on top of its content, which also bounds the number of archives.
 SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
-OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
+OWNERS_SHOWN_MAX = 1000  # Limits the usage report, because a worker key can invent any number of owners.
 FREE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
-DATABASE_MARGIN = 2  # Old archives leave this many times the space free below which the database refuses tasks.
-FREE_INODES_MIN = 100  # Below this, old archives are evicted.
-RECOUNT_BYTES = 1 << 20  # A cache that seems too full for a larger archive is always counted again.
-UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
-_WHOLE_STORE = "it"  # in the message about a full store
+DATABASE_MARGIN = 2  # Evictable archives leave this multiple of the database's minimum free space unused.
+FREE_INODES_MIN = 100  # Eviction starts below this.
+RECOUNT_BYTES = 1 << 20  # Always recount a cache that seems too full for an archive larger than this.
+UNSYNCED_BYTES_MAX = 1 << 30  # The final fsync shows no progress, so it must not take minutes.
+_WHOLE_STORE = "it"  # quota name in the "store is full" message
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
@@ -77,16 +78,16 @@ class Sender(NamedTuple):
     user: str = ""
     is_admin: bool = False
     machine: str = ""
-    copy: str = ""  # the text of a CopyId, if a task with `resume` has sent the archive
+    copy: str = ""  # the serialized CopyId, if a `resume` task uploaded the archive
 
     @property
     def is_limited(self) -> bool:
-        """Whether the limits for ordinary users (USER_SHARE, USERS_SENT_SHARE) apply to this sender."""
+        """Whether the quotas for regular users (USER_SHARE, USER_UPLOADS_SHARE) apply to this sender."""
         return bool(self.user) and not self.is_admin
 
     @property
     def text(self) -> str:
-        """This sender as one line of ASCII, for a file or an HTTP header."""
+        """This sender serialized as one line of ASCII, for a file or an HTTP header."""
         return json.dumps(self)
 
 
@@ -94,7 +95,7 @@ NO_SENDER = Sender()
 
 
 def parse_sender(text: str | bytes) -> Sender:
-    """The sender with this `text`; NO_SENDER if the text is empty or damaged."""
+    """Parse `Sender.text`. Returns NO_SENDER if the text is empty or malformed."""
     try:
         return msgspec.json.decode(text, type=Sender)
     except ValueError:
@@ -105,39 +106,39 @@ OldKind = Literal["states", "results"]
 
 
 class OldArchive(NamedTuple):
-    """A result or a last state that stays until its room is needed."""
+    """A result or final snapshot that is past its retention and is kept only until its space is needed."""
 
     name: ArchiveName
     kind: OldKind
     owner: str
-    ended_utc: float  # when its task has ended
-    size_bytes: int  # with FILE_BYTES
+    ended_utc: float  # when its task finished
+    size_bytes: int  # includes FILE_OVERHEAD_BYTES
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """The sort key for evicting one owner's archives: states before results, and the oldest first."""
+        """The sort key for evicting one owner's archives: states before results, oldest first."""
         return self.kind == "results", self.ended_utc
 
 
 class ArchiveStore:
-    """The archives of one node. The file process adds and evicts archives. The daemon retires and purges them."""
+    """A node's archives. The file server adds and evicts them; the daemon retires and purges them."""
 
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
         self.node_name = config.node.name or os.uname().nodename
         self.tombstones = Tombstones(directory)
-        self.old_bytes = Counter[str]()  # by owner. The evictor keeps this up to date.
-        self.worker_evictable_bytes = 0  # what a worker in the same daemon could delete. The evictor sets this too.
+        self.old_bytes = Counter[str]()  # by owner; maintained by the evictor
+        self.worker_evictable_bytes = 0  # bytes that a worker in the same daemon could delete; set by the evictor
         self._directory = directory
         self._old_folders: dict[OldKind, Path] = {kind: directory / f"old-{kind}" for kind in get_args(OldKind)}
         self._folders = (directory, *self._old_folders.values())
-        self._old_archive_cache: dict[str, OldArchive] = {}  # so that `all_old` reads each sender only once
+        self._old_archive_cache: dict[str, OldArchive] = {}  # avoids rereading senders in `list_evictable`
         self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
         self.free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
-        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
-        # Bytes used, by (machine, user). None stands for all machines or all users.
+        self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # file name -> (size on disk, sender)
+        # Bytes used, by (machine, user). None is the total over all machines or all users.
         self._charged_bytes: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
 
@@ -151,15 +152,15 @@ class ArchiveStore:
 
     @property
     def count_max(self) -> int:
-        """How many archives fit. Raises OSError."""
+        """The maximum number of archives. Raises OSError."""
         return self.bytes_max // FILE_BYTES
 
     def _disk(self) -> os.statvfs_result:
-        # The directory may be a disk of its own. If it does not exist yet, a full disk has no room to make it.
+        # The directory may be a separate mount. If it is missing, do not create it: that would fail on a full disk.
         return os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
 
     def open(self) -> None:
-        """Remove what an earlier process did not finish, and count what each sender has. Raises OSError."""
+        """Remove a previous process's partial uploads and compute each sender's usage. Raises OSError."""
         for path in self._directory.glob("*.new"):
             path.unlink()
         for path in self._directory.glob(f"*{SENDER_SUFFIX}"):
@@ -168,34 +169,34 @@ class ArchiveStore:
         self.recount()
 
     def path(self, name: str) -> Path:
-        """The path of an archive. The file may not exist."""
+        """Return an archive's path. The file may not exist."""
         assert NAME.fullmatch(name), name
         return next((folder / name for folder in self._folders if (folder / name).exists()), self._directory / name)
 
     def sender(self, name: str) -> Sender:
-        """Who is charged for an archive."""
-        for folder in self._folders:  # A power cut may have come between the moves of the two files.
+        """Return the sender who is charged for an archive."""
+        for folder in self._folders:  # A power failure may have left the archive and its sender file apart.
             with contextlib.suppress(OSError):
                 return parse_sender((folder / f"{name}{SENDER_SUFFIX}").read_bytes())
         return NO_SENDER
 
     def copy_id(self, name: str) -> CopyId | None:
-        """Return the id of the directory copy for which an archive was first uploaded; None for other archives."""
+        """Return the ID of the snapshot that an archive was first uploaded for, or None for other archives."""
         return CopyId.parse(self.sender(name).copy)
 
     def all(self) -> list[tuple[str, float, int]]:
-        """Name, time of last use and size of each archive that is not old, least recently used first."""
+        """List (name, last-use time, size) for each non-evictable archive, least recently used first."""
         found = []
         for path in self._directory.glob("[0-9a-f]" * 64):
             try:
                 status = path.stat()
             except FileNotFoundError:
-                continue  # The archive was purged just now.
+                continue  # Purged concurrently.
             found.append((path.name, status.st_mtime, status.st_size))
         return sorted(found, key=lambda archive: archive[1])
 
     def renew(self, name: str, used_utc: float = inf) -> bool:
-        """Set the time of last use, by default to now. Returns False if the archive is not in this store."""
+        """Set an archive's last-use time (default: now). Returns False if the archive is not in this store."""
         assert NAME.fullmatch(name), name
         used_utc = min(used_utc, time.time())
         if _set_time(self._directory / name, used_utc):
@@ -205,54 +206,54 @@ class ArchiveStore:
         return _set_time(self._directory / name, used_utc)
 
     def arrived_bytes(self, name: str) -> int:
-        """How much of an archive is here, also while it arrives."""
+        """Return how many bytes of an archive are on disk, even if it is still being received."""
         for path in (_first_temporary(self.path(name)), self.path(name)):
             with contextlib.suppress(OSError):
                 return path.stat().st_size
         return 0
 
     def release(self, name: str) -> None:
-        """Let the next purge remove an archive, unless an unfinished task names it."""
+        """Let the next purge remove an archive, unless an unfinished task references it."""
         if not self.renew(name, RELEASED_UTC):
-            self._uncharge(name)  # `taskd clean` has just deleted the file.
+            self._uncharge(name)  # `taskd clean` just deleted the file.
 
     def extend(self, name: str) -> None:
-        """Make sure that an archive is not old, and does not expire within the next hour."""
+        """Ensure that an archive is not evictable and does not expire within the next hour."""
         if not self.was_used_since(name, self._backdated_utc()) or self.is_old(name):
             self.renew(name, self._backdated_utc())
 
     def was_used_since(self, name: str, time_utc: float) -> bool:
-        """Whether an archive exists, and was used after this UTC time."""
+        """Whether an archive exists and was last used after `time_utc`."""
         try:
             return self.path(name).stat().st_mtime > time_utc
         except FileNotFoundError:
             return False
 
     def sent_by(self, users: Collection[str]) -> set[str]:
-        """The archives for which these users are charged, without the old ones."""
+        """Return the non-evictable archives that are charged to these users."""
         return {name for name in _names_in(self._directory) if self.sender(name).user in users}
 
     def is_expired(self, used_utc: float) -> bool:
-        """Whether an archive with this time of last use can go, unless a task names it."""
+        """Whether an archive with this last-use time may be deleted if no task references it."""
         return used_utc < time.time() - self._keep_s
 
     def expired(self) -> dict[str, float]:
-        """The expired archives, with their times of last use."""
+        """Return the expired archives with their last-use times."""
         return {name: used_utc for name, used_utc, _ in self.all() if self.is_expired(used_utc)}
 
     def correct_times(self) -> None:
-        """Set times of last use that lie in the future to now. A clock that was ahead has written them."""
+        """Reset last-use times in the future, written while the clock was ahead, to now."""
         for name, used_utc, _ in self.all():
             if used_utc > time.time():
                 self.renew(name)
 
     def purge(self, name: str) -> None:
-        """Remove an expired archive, unless it was renewed meanwhile."""
+        """Remove an expired archive, unless it was renewed in the meantime."""
         path = self.path(name)
         if self.was_used_since(name, time.time() - self._keep_s):
             return
         if self._remove(path) and path.parent != self._directory:
-            # The archive was old. Other schedulers purge it hours later, and it must not be fetched back from them.
+            # The archive was evictable. Other schedulers purge it hours later, so stop it from being fetched back.
             self.tombstones.add(name, Deletion("purged", time.time()))
 
     def _remove(self, path: Path) -> bool:
@@ -266,18 +267,18 @@ class ArchiveStore:
         return True
 
     def drop_damaged(self, name: str, descriptor: int) -> None:
-        """Remove an archive that was found damaged through this descriptor, unless it was replaced meanwhile."""
+        """Remove an archive that was found corrupt through `descriptor`, unless it has since been replaced."""
         path = self.path(name)
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(path.stat(), os.fstat(descriptor)):
                 self._remove(path)
 
     def _backdated_utc(self) -> float:
-        """The time of last use that makes an archive expire one hour from now."""
+        """Return the last-use time that makes an archive expire one hour from now."""
         return time.time() + UNNAMED_S - self._keep_s
 
     def usage(self) -> FileStore:
-        """The usage of the store, including uploads in progress. Only the file process knows about those."""
+        """Return the store's usage, including uploads in progress, which only the file server knows about."""
         self.recount()
         sizes: Counter[str] = Counter()
         senders: defaultdict[str, set[Sender]] = defaultdict(set)
@@ -291,13 +292,13 @@ class ArchiveStore:
             owners.append(OwnerFiles(user, sizes[user], sizes[user] + max(int(free_bytes), 0), self.old_bytes[user]))
         return FileStore(sizes.total(), self.bytes_max, owners, self.old_bytes.total())
 
-    # -- Old archives --------------------------------------------------------------------------------------------------
+    # -- Evictable archives --------------------------------------------------------------------------------------------
 
     def is_old(self, name: str) -> bool:
         return self.path(name).parent != self._directory
 
     def retire(self, name: str, kind: OldKind, ended_utc: float) -> None:
-        """Make an expired archive old, unless it was renewed meanwhile."""
+        """Make an expired archive evictable, unless it was renewed in the meantime."""
         folder = self._old_folders[kind]
         folder.mkdir(exist_ok=True)
         expired_before_utc = time.time() - self._keep_s
@@ -309,7 +310,7 @@ class ArchiveStore:
             _set_time(folder / name, ended_utc)
 
     def all_old(self) -> list[OldArchive]:
-        """List the old archives, in no particular order. This takes seconds for a large store."""
+        """List the evictable archives in arbitrary order. Takes seconds for a large store."""
         found = {}
         for kind, folder in self._old_folders.items():
             for name in _names_in(folder):
@@ -322,25 +323,27 @@ class ArchiveStore:
         return list(found.values())
 
     def old_version(self) -> tuple[int, ...]:
-        """A value that changes when old archives come or go. Empty if this store has never had any."""
+        """Return a value that changes whenever the set of evictable archives does. Empty if there have never
+        been any.
+        """
         return tuple(folder.stat().st_mtime_ns for folder in self._old_folders.values() if folder.exists())
 
     def safe_bytes(self) -> dict[str, int]:
-        """For each user who has old archives, the bytes of that user's other archives."""
+        """Return the non-evictable bytes of each user who has evictable archives."""
         return {owner: self._charged_bytes[None, owner] for owner in self.old_bytes}
 
     def has_free_room(self, size_bytes: int) -> bool:
-        """Whether an archive fits without any eviction, also by a worker on the same disk."""
+        """Whether an archive fits without triggering eviction, here or by a worker on the same disk."""
         is_within_limit = self._used_bytes() + size_bytes <= self.bytes_max
         disk = self._disk()
         wanted_bytes = max(DATABASE_MARGIN * self.free_min_bytes, free_bytes_wanted(disk.f_blocks * disk.f_frsize))
         return is_within_limit and size_bytes + wanted_bytes <= disk.f_bavail * disk.f_frsize
 
     def bytes_to_evict(self, arriving_bytes: int) -> int:
-        """Return how many bytes of old archives must be evicted before `arriving_bytes` more are written.
+        """Return how many bytes to evict before writing `incoming_bytes` more.
 
-        The store must stay within `bytes_max`, and the disk should keep some inodes and the database's reserve free, if
-        possible with a margin. A shortage on the disk is ignored if evicting all old archives would not end it.
+        The store must stay within `bytes_max`. The disk should also keep some inodes and the database's reserve free,
+        with a margin if possible. A disk shortfall is ignored if evicting everything would not cover it.
         """
         if self._used_bytes() + arriving_bytes > self.bytes_max and time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
@@ -355,29 +358,29 @@ class ArchiveStore:
         return excess_bytes
 
     def _used_bytes(self) -> int:
-        """The bytes on disk now, including old archives. An upload counts only as far as it has arrived."""
+        """Return the bytes currently on disk, including evictable archives and the received part of each upload."""
         to_come = sum(upload.missing_bytes for upload in self._uploads)
         return self._charged_bytes[None, None] - to_come + self.old_bytes.total()
 
-    # -- Deletions that are recorded -----------------------------------------------------------------------------------
+    # -- Deletions with tombstones -------------------------------------------------------------------------------------
 
     def evict(self, archive: OldArchive) -> None:
-        """Delete an old archive for its room, unless it was used meanwhile."""
+        """Delete an evictable archive to free space, unless it was used in the meantime."""
         if self._remove(self._old_folders[archive.kind] / archive.name):
             self.tombstones.add(archive.name, Deletion("evicted", time.time()))
 
     def clean(self, name: str) -> int:
-        """Delete an archive for `taskd clean`, and return its size in bytes; 0 if it is not here."""
+        """Delete an archive for `taskd clean`. Return its size in bytes, or 0 if it is not here."""
         size_bytes = self.arrived_bytes(name)
         self._remove(self.path(name))
         self.tombstones.add(name, Deletion("cleaned", time.time()))
         return size_bytes
 
     def apply_remote_clean(self, name: str, cleaned_utc: float) -> None:
-        """Apply a `taskd clean` that another scheduler carried out, unless the archive has been used since.
+        """Apply a `taskd clean` from another scheduler, unless the archive has been used since.
 
-        An old archive is deleted at once. Any other is only released, because our database may know a task that needs
-        it.
+        An evictable archive is deleted immediately. Others are only released, because a task in our database may need
+        them.
         """
         cleaned_utc = min(cleaned_utc, time.time())
         with contextlib.suppress(FileNotFoundError):
@@ -391,14 +394,15 @@ class ArchiveStore:
         self.renew(name, RELEASED_UTC)
 
     def is_cleaned_copy(self, name: str, used_utc: float) -> bool:
-        """Whether another scheduler's copy, with this time of last use, is one that we have cleaned."""
+        """Whether another scheduler's replica, last used at `used_utc`, is covered by a `taskd clean` on this node."""
         cleaned_utc = self.tombstones.cleaned_utc(name)
         return cleaned_utc is not None and not self._was_used_after_clean(used_utc, cleaned_utc)
 
     def _was_used_after_clean(self, used_utc: float, cleaned_utc: float) -> bool:
-        """Whether a time of last use shows that an archive was sent or used again after `taskd clean` deleted it.
+        """Whether a last-use time shows that an archive was uploaded or used again after `taskd clean` deleted it.
 
-        `extend` sets backdated times without any real use, so a time in the range that it may have set does not count.
+        `extend_expiry` sets backdated times without any real use, so times in the range that it could have set do not
+        count.
         """
         may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
             self._backdated_utc(), time.time() - UNNAMED_S
@@ -406,23 +410,23 @@ class ArchiveStore:
         return used_utc > cleaned_utc and not may_be_extension
 
     def absent(self, names: Iterable[str]) -> AbsentArchives:
-        """Those of these archives that are not here, or are cleaned and about to go."""
+        """Return the archives in `names` that are missing, or cleaned and awaiting purge, with their tombstones."""
         return {name: self.tombstones.get(name) for name in names if self._is_absent(name)}
 
     def _is_absent(self, name: str) -> bool:
-        """Whether an archive is missing, or is cleaned and released and only waits for the next purge."""
+        """Whether an archive is missing, or was cleaned and released and is only awaiting purge."""
         if self.was_used_since(name, RELEASED_UTC):
             return False
         return not self.path(name).exists() or self.tombstones.cleaned_utc(name) is not None
 
     def keep_for_task(self, names: Iterable[str]) -> None:
-        """Keep a new task's archives for at least an hour, so that none is deleted before the task is recorded."""
+        """Retain a new task's archives for at least an hour, so that none is deleted before the task is recorded."""
         for name in names:
             if not self._is_absent(name):
                 self.extend(name)
 
     def why_absent(self, name: str) -> NotFound:
-        """The error for an archive that neither this node has, nor any other that was asked."""
+        """Build the error for an archive that is on neither this node nor any node that was queried."""
         if (deletion := self.tombstones.get(name)) is not None:
             return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_utc)}")
         return NotFound(
@@ -433,25 +437,25 @@ class ArchiveStore:
     # -- Uploads -------------------------------------------------------------------------------------------------------
 
     def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Upload:
-        """Start the upload of a new archive. `is_result` is true if a task returns the archive.
+        """Start the upload of a new archive. `is_result` is true if the archive is a task's result.
 
-        Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
+        Raises DiskFull, OSError, or TooLarge if the archive would not fit even in an empty store.
         """
         self._make_space(size + FILE_BYTES, sender, is_result)
         used_utc = time.time() if is_result or self._is_cache else self._backdated_utc()
         return self._begin_upload(name, size + FILE_BYTES, sender, used_utc)
 
     def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
-        """Raise what `receive` would raise for so many bytes, but reserve and delete nothing. Not for a cache."""
+        """Raise whatever `receive` would raise for `size` bytes, without reserving or deleting. Not for caches."""
         self._require_room(size + FILE_BYTES, sender, is_result)
 
     def receive_copy(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
-        """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""
+        """Like `receive`, but for a replica from another scheduler, which already checked the sender's quota."""
         self._make_space(size + FILE_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
         return self._begin_upload(name, size + FILE_BYTES, sender, time.time() if used_utc is None else used_utc)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
-        """Delete cached archives or obsolete directory copies until `size` bytes fit. Raises TooLarge, DiskFull."""
+        """Delete cached archives or obsolete snapshots until `size` bytes fit. Raises TooLarge, DiskFull."""
         if self._is_cache:
             disk = self._disk()
             self._shrink_cache(size, disk.f_bavail * disk.f_frsize)
@@ -463,9 +467,9 @@ class ArchiveStore:
         self._drop_unreferenced_copies(size, sender)
 
     def _drop_unreferenced_copies(self, size: int, sender: Sender) -> None:
-        """Delete directory copies that no task refers to, so that this upload need not evict old results.
+        """Delete snapshots that no task references, so that this upload does not have to evict results.
 
-        A small upload is not worth the search.
+        Skipped for small uploads, which are not worth the search.
         """
         if size <= RECOUNT_BYTES or not self.old_bytes or self.has_free_room(size):
             return
@@ -475,16 +479,16 @@ class ArchiveStore:
                 self._drop_copy(name)
 
     def _drop_copy(self, name: str) -> None:
-        """Delete an archive of an obsolete directory copy and stop charging for it, unless it was just renewed."""
-        if not self.is_old(name):  # Otherwise the daemon has just retired it.
+        """Delete and uncharge an obsolete snapshot's archive, unless it was just renewed."""
+        if not self.is_old(name):  # Otherwise the daemon just retired it.
             self.purge(name)
         if not (self._directory / name).exists():
             self._uncharge(name)
 
     def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
-        """Raise TooLarge or DiskFull unless `size` bytes fit, at least after all possible deletions.
+        """Raise TooLarge or DiskFull unless `size` bytes would fit after all possible deletions.
 
-        Returns the archives of obsolete directory copies in the order of deletion; none if the bytes already fit.
+        Returns the archives of obsolete snapshots in deletion order, or an empty list if the bytes already fit.
         """
         self._check_size(size, sender, is_result)
         if self._refusal(size, sender, is_result) is None:
@@ -492,7 +496,7 @@ class ArchiveStore:
         if time.monotonic() - self._counted_at > RECOUNT_S:
             self.recount()
         obsolete, superseded = self._replaceable_copies(sender)
-        # Two uploads that count on the same files of the worker would delete them all, and then fail.
+        # If two uploads both counted on evicting the same worker files, they would delete them all and then fail.
         promised_bytes = sum(upload.missing_bytes for upload in self._uploads)
         freed_bytes = max(0, self.worker_evictable_bytes - promised_bytes)
         refusal = self._refusal(
@@ -503,18 +507,18 @@ class ArchiveStore:
         return obsolete
 
     def disk_room(self) -> int:
-        """The free bytes on the disk, minus the reserve for the database."""
+        """Return the free disk space minus the database's reserve."""
         disk = self._disk()
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
     def _replaceable_copies(self, sender: Sender) -> tuple[list[str], list[str]]:
-        """Return two lists of archives of directory copies whose space an upload from this sender may take.
+        """Return the (obsolete, superseded) snapshot archives whose space an upload from `sender` may use.
 
-        The first has those that the daemon has marked as obsolete (daemon/old_copies.py), in deletion order: expired
-        before spare ones, and within each kind first those of the same user and task.
+        Obsolete archives were marked by the daemon (daemon/old_copies.py). They are in deletion order: expired before
+        spare, and within each kind, those of the same user and task first.
 
-        If the upload is a result, the second has the other copies of its task, which the result supersedes. They are
-        deleted only after the result is stored, so the store holds both for a while.
+        If the upload is a result, it supersedes its task's other snapshots. They are deleted only after the result is
+        stored, so the store briefly holds both.
         """
         arriving = CopyId.parse(sender.copy)
         own_chain = arriving.chain if arriving is not None and arriving.is_result else None
@@ -544,10 +548,10 @@ class ArchiveStore:
         uncounted: Sequence[str] = (),
         freed_bytes: int = 0,
     ) -> DiskFull | None:
-        """Return the error with which `size` more bytes would be refused, or None if they fit. Changes nothing.
+        """Return the error that storing `size` more bytes would cause, or None if they fit. Has no side effects.
 
-        The answer assumes that the archives in `deleted` are gone, and that those in `uncounted` still take disk space
-        but count against no quota. It also assumes that `freed_bytes` of files outside the store are gone.
+        Assumes that the archives in `deleted` are gone, that those in `uncounted` use disk space but count against no
+        quota, and that `freed_bytes` were freed outside the store.
         """
         left_out = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
         try:
@@ -565,7 +569,7 @@ class ArchiveStore:
         return self.disk_full_error(size, free) if free < size else None
 
     def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
-        """Create the temporary file of an upload, and charge its sender for the whole size in advance."""
+        """Create an upload's temporary file and charge its sender for the full size up front."""
         with _raising_disk_full(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
             upload = Upload(self._directory / name, size - FILE_BYTES, used_utc, sender, self.node_name)
@@ -574,7 +578,7 @@ class ArchiveStore:
         return upload
 
     def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
-        """Raise TooLarge if an archive exceeds what this sender could put even into an empty store."""
+        """Raise TooLarge if an archive exceeds what this sender could upload even to an empty store."""
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
         size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
@@ -585,9 +589,9 @@ class ArchiveStore:
             )
 
     def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
-        """The bytes that each limit leaves to this sender. The keys describe the limits for an error message.
+        """Return this sender's remaining bytes under each quota, keyed by the quota's name for error messages.
 
-        The shares apply to the whole store, and again to the part of it that one machine may use.
+        The shares apply to the whole store, and again to the portion that one machine may use.
         """
         share = _share_of_all(sender, is_result)
         user_share = USER_SHARE if sender.is_limited else 1.0
@@ -605,13 +609,13 @@ class ArchiveStore:
         return free_bytes
 
     def _shrink_cache(self, size: int, free: int) -> None:
-        """Delete the least recently used archives of a worker's cache until `size` more bytes fit. Raises DiskFull.
+        """Evict least recently used archives from a worker's cache until `size` more bytes fit. Raises DiskFull.
 
-        `free` is the free space on the disk. The archive needs its size twice, because a task unpacks it there too.
+        `free` is the free disk space. An archive needs twice its size, because the task unpacks it on the same disk.
         """
         is_tight = self._charged_bytes[None, None] + size > self.bytes_max or free < 2 * size
         if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
-            self.recount()  # The daemon removes old archives, and those of unpacked data.
+            self.recount()  # The daemon removes stale archives and those whose data was unpacked.
         room = free + self._charged_bytes[None, None] - size
         limit = min(self.bytes_max, room)
         if room < size <= self.bytes_max:
@@ -626,12 +630,12 @@ class ArchiveStore:
             raise self._store_full_error(size, _WHOLE_STORE, advice, {})
 
     def recount(self) -> None:
-        """Bring the accounting in line with the directory, in which the daemon also deletes and moves archives."""
+        """Resynchronize the accounting with the directory, where the daemon also deletes and moves archives."""
         self._counted_at = time.monotonic()
         present = _names_in(self._directory)
         for gone in filter(
             NAME.fullmatch, self._sizes_and_senders.keys() - present
-        ):  # The other names are those of uploads.
+        ):  # The other names are uploads in progress.
             self._uncharge(gone)
         for name in present - self._sizes_and_senders.keys() - {upload.path.name for upload in self._uploads}:
             self._charge(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
@@ -641,16 +645,16 @@ class ArchiveStore:
         return f"[node] files_max on {self.node_name} is {self.bytes_max >> 20} MiB{default}"
 
     def _store_full_error(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
-        """The error for an exhausted quota, which `part` names in words."""
+        """Build the error for an exhausted quota."""
         return DiskFull(
             f"no room for these files ({format_size(size)}): {self._limit_text()}, and {part} is full. {advice}",
             details=details,
         )
 
     def disk_full_error(self, size: int, free: int) -> DiskFull:
-        """The error for a disk that has only `free` bytes for an archive.
+        """Build the error for a disk with only `free` bytes available for an archive.
 
-        After a refused download, `free_bytes_needed` is how much free space the worker has to make.
+        For a rejected download, `free_bytes_needed` tells the worker how much free space is required.
         """
         return DiskFull(
             f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
@@ -659,7 +663,7 @@ class ArchiveStore:
         )
 
     def end(self, upload: Upload) -> None:
-        """Update the counts after an upload was kept or dropped."""
+        """Update the accounting after an upload was committed or discarded."""
         size, sender = self._uncharge(upload.temporary.name)
         self._uploads.discard(upload)
         if upload.is_kept:
@@ -667,7 +671,7 @@ class ArchiveStore:
             self.tombstones.remove(upload.path.name)
 
     def _charge(self, name: str, size: int, sender: Sender) -> None:
-        """Charge a sender for an archive or an upload, in place of any earlier charge for that name."""
+        """Charge a sender for an archive or upload, replacing any earlier charge for that name."""
         self._uncharge(name)
         self._sizes_and_senders[name] = size, sender
         self._add_to_totals(size, sender)
@@ -679,7 +683,7 @@ class ArchiveStore:
         return size, sender
 
     def _add_to_totals(self, size: int, sender: Sender) -> None:
-        """Add `size`, which may be negative, to the totals of the store, the machine, the user, and the user there."""
+        """Add `size`, which may be negative, to the store, machine, user and per-machine user totals."""
         for key in product((sender.machine, None), (sender.user, None)):
             self._charged_bytes[key] += size
             if not self._charged_bytes[key]:
@@ -687,32 +691,31 @@ class ArchiveStore:
 
 
 class Upload:
-    """An archive that is arriving. It gets its name when it is complete and on disk. Thread-safe."""
+    """An archive being received. Renamed to its final name once complete and durable. Thread-safe."""
 
     def __init__(self, path: Path, size_bytes: int, used_utc: float, sender: Sender, node_name: str) -> None:
         self.path = path
         self.size_bytes = size_bytes
         self._node_name = node_name
         self.temporary = _first_temporary(path)
-        if self.temporary.exists():  # The same archive can arrive twice at once.
+        if self.temporary.exists():  # The same archive can be uploaded twice concurrently.
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_utc = used_utc
         self.is_kept = False
         self.sender = sender
-        # Make the file private, regardless of the umask. Otherwise a task could reopen its descriptor for writing,
-        # through /proc.
-        self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
+        # Make the file private regardless of the umask, or a task could reopen its descriptor for writing via /proc.
+        self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115 # see `close`
         self._writer = HashingWriter(self._file)
         self._synced_bytes = 0
-        self._lock = threading.Lock()  # A cancelled request may call `drop` while a thread still writes.
+        self._lock = threading.Lock()  # A canceled request may call `close` while a thread is still writing.
 
     @property
     def missing_bytes(self) -> int:
-        """What is announced, and has not arrived yet."""
+        """The number of bytes not yet received."""
         return self.size_bytes - self._writer.bytes
 
     def write(self, part: bytes) -> None:
-        """Add bytes. Raises DiskFull, OSError."""
+        """Append a chunk. Raises DiskFull, OSError."""
         with self._lock, _raising_disk_full(self._node_name):
             self._writer.write(part)
             if self._writer.bytes - self._synced_bytes >= UNSYNCED_BYTES_MAX:
@@ -720,8 +723,7 @@ class Upload:
                 os.fdatasync(self._file)
 
     def keep(self) -> None:
-        """Make the archive durable under its name. Raises Conflict if its SHA-256 differs from the name, DiskFull,
-        OSError."""
+        """Make the archive durable under its final name. Raises Conflict on a digest mismatch, DiskFull, OSError."""
         with self._lock, _raising_disk_full(self._node_name):
             if self._writer.name != self.path.name:
                 raise Conflict(f"the uploaded bytes do not match {self.path.name}: send the files again")
@@ -735,10 +737,9 @@ class Upload:
             self.is_kept = True
 
     def _write_sender(self) -> None:
-        """Write the .sender file atomically, because the same archive can arrive twice at once while it is being sent
-        on.
+        """Write the .sender file atomically: the same archive can be uploaded twice while it is also being forwarded.
 
-        Without fsync: a power cut can only make this archive count for no user.
+        There is no fsync, because a power failure can at worst leave the archive charged to no user.
         """
         temporary = self.temporary.with_suffix(f"{SENDER_SUFFIX}.new")
         try:
@@ -748,9 +749,9 @@ class Upload:
             temporary.unlink(missing_ok=True)
 
     def drop(self) -> None:
-        """Close the file, and remove it unless it was kept."""
+        """Close the file, and delete it unless it was committed."""
         with self._lock:
-            if not self.is_kept:  # Otherwise the name may already belong to the next upload.
+            if not self.is_kept:  # After a commit, the temporary name may belong to another upload.
                 self.temporary.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # The disk may be full.
                 self._file.close()
@@ -764,14 +765,14 @@ def _names_in(folder: Path) -> set[str]:
 
 
 def _move(name: str, source: Path, target: Path) -> None:
-    """Move an archive with its sender from one folder to another, if it is there."""
+    """Move an archive and its sender file between directories, if the archive exists."""
     with contextlib.suppress(FileNotFoundError):
         for file_name in (name, f"{name}{SENDER_SUFFIX}"):
             (source / file_name).rename(target / file_name)
 
 
 def _set_time(path: Path, time_utc: float) -> bool:
-    """Returns False if there is no such file."""
+    """Set a file's atime and mtime. Returns False if the file does not exist."""
     try:
         os.utime(path, (time_utc, time_utc))
     except FileNotFoundError:
@@ -780,12 +781,12 @@ def _set_time(path: Path, time_utc: float) -> bool:
 
 
 def _first_temporary(path: Path) -> Path:
-    """The file in which an archive arrives. The daemon measures the progress of a download by its size."""
+    """Return the path where an archive is received. The daemon tracks download progress by this file's size."""
     return path.with_suffix(".new")
 
 
 def _share_of_all(sender: Sender, is_result: bool) -> float:
-    """How full the store may be for this archive to be accepted."""
+    """Return the fraction of the store that may be filled when accepting this archive."""
     if is_result:
         return 1.0
     return USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
@@ -793,7 +794,7 @@ def _share_of_all(sender: Sender, is_result: bool) -> float:
 
 @contextlib.contextmanager
 def _raising_disk_full(node_name: str) -> Iterator[None]:
-    """Raise DiskFull if the disk is full."""
+    """Convert ENOSPC and EDQUOT to DiskFull."""
     try:
         yield
     except OSError as error:

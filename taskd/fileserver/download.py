@@ -1,4 +1,4 @@
-"""Sends an archive to a client or to another node. Damaged bytes never pass for a complete download."""
+"""Sends an archive to a client or another node. A corrupt archive never looks like a complete download."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ from taskd.errors import FilesDamaged, NotFound, Unavailable
 from taskd.files.verify import PART_BYTES, VerifyingReader, read_stored
 from taskd.fileserver.blob_store import ArchiveStore, Upload
 
-# With this header, a stored archive is sent without hashing it. The receiver is another file process, which verifies
-# the archive itself, and asks again without the header if it finds damage.
+# Tells the sender to skip hashing. The receiver is another file server that verifies the archive itself, and retries
+# without the header if it is corrupt.
 RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
 # With this header, the leader sends an archive that it is still receiving.
 FOLLOWS_UPLOAD_HEADER = "X-Taskd-Follows-Upload"
-FOLLOW_S = 0.1  # Interval between two looks at an archive that is arriving.
-# A client waits until a smaller archive has arrived. That costs little time, and a failure can be answered as an error.
+FOLLOW_S = 0.1  # How often to check an incoming archive for new data.
+# Smaller archives are fully received before being sent to a client. The delay is small, and a failure can then be
+# reported as a proper error response.
 FOLLOWED_BYTES_MIN = 16 << 20
 
 
 class OpenUpload(NamedTuple):
-    """An archive that is arriving.
+    """An archive that is being received.
 
-    `settled` is done when this or any other upload of the archive has ended. So a stalled upload holds up nobody once
-    another has brought the same bytes.
+    `settled` completes when this or any other upload of the archive finishes, so a stalled upload blocks no reader once
+    another has delivered the same bytes.
     """
 
     upload: Upload
@@ -38,10 +39,10 @@ class OpenUpload(NamedTuple):
 async def send_stored(
     request: web.BaseRequest, store: ArchiveStore, name: str, headers: dict[str, str], on_damaged: Callable[[], object]
 ) -> web.StreamResponse:
-    """Answer with a whole archive. Raises NotFound, Unavailable, OSError.
+    """Respond with a stored archive. Raises NotFound, Unavailable, OSError.
 
-    A damaged archive is removed, and the transfer breaks off before its last part. When the receiver asks again, this
-    node fetches another copy.
+    A corrupt archive is removed, and the transfer is aborted before its last chunk. When the receiver retries, this
+    node fetches another replica.
     """
     try:
         file = store.path(name).open("rb")
@@ -49,7 +50,7 @@ async def send_stored(
         raise NotFound from None
     response = web.StreamResponse(headers=headers)
     response.content_type = "application/octet-stream"
-    with file, contextlib.suppress(ConnectionError):  # The receiver may leave at any time.
+    with file, contextlib.suppress(ConnectionError):  # The receiver may disconnect at any time.
         try:
             response.content_length = os.fstat(file.fileno()).st_size
             if RECEIVER_VERIFIES_HEADER in request.headers:
@@ -69,9 +70,9 @@ async def send_stored(
 async def send_while_fetching(
     request: web.BaseRequest, fetch: Coroutine[None, None, None], arriving: Callable[[], OpenUpload | None]
 ) -> web.StreamResponse | None:
-    """Run `fetch`, which downloads an archive to this node, and pass a large archive on to the client as it arrives.
+    """Run `fetch` to download an archive to this node, streaming a large archive to the client as it arrives.
 
-    Returns None if the download has ended before anything was sent, or raises its error.
+    Returns None if the download finished before anything was sent. Errors from `fetch` propagate.
     """
     fetching = asyncio.create_task(fetch)
     try:
@@ -92,13 +93,13 @@ async def send_while_fetching(
 async def send_growing_file(
     request: web.BaseRequest, followed: OpenUpload, headers: dict[str, str]
 ) -> web.StreamResponse | None:
-    """Send the file of an upload as it grows, and its last byte only when the whole is verified and durable.
+    """Stream an upload's file as it grows, withholding the last byte until the archive is verified and durable.
 
     Returns:
-        The response, or None if the upload has just ended and nothing was sent.
+        The response, or None if the upload just finished and nothing was sent.
 
     Raises:
-        ConnectionResetError: The upload has failed, or the receiver has left. The connection is aborted.
+        ConnectionResetError: The upload failed or the receiver disconnected. The connection is aborted.
     """
     upload, settled = followed
     try:
@@ -123,13 +124,13 @@ async def send_growing_file(
             return response
     if request.transport is not None:
         request.transport.abort()
-    raise ConnectionResetError("the download has broken off")  # It must not count as a request that has succeeded.
+    raise ConnectionResetError("the download has broken off")  # Must not count as a successful request.
 
 
 async def _send_range(
     request: web.BaseRequest, response: web.StreamResponse, descriptor: int, name: str, start: int, end: int
 ) -> None:
-    """Send the bytes from `start` to before `end`, without hashing them. Raises FilesDamaged, OSError."""
+    """Send the byte range [start, end) without hashing it. Raises FilesDamaged, OSError."""
     while start < end:
         part = await asyncio.to_thread(read_stored, descriptor, name, start, min(PART_BYTES, end - start))
         if not part:
@@ -140,9 +141,9 @@ async def _send_range(
 
 
 async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
-    """Send an archive while hashing it, and hold back its last part until the hash is verified.
+    """Send an archive while hashing it, withholding the last chunk until the digest is verified.
 
-    So the receiver never gets a damaged archive completely. Raises FilesDamaged, OSError.
+    The receiver thus never gets a complete corrupt archive. Raises FilesDamaged, OSError.
     """
     part = await asyncio.to_thread(reader.read_unhashed)
     while following := await asyncio.to_thread(reader.read_unhashed):

@@ -1,8 +1,8 @@
-"""Deletes the old results and states of a scheduler's file store when their room is needed, and not before.
+"""Evicts expired results and states from a scheduler's file store, only when their space is needed.
 
-The owner who has most loses the oldest archive, states before results. Room is made while the bytes of an upload
-arrive, so an upload that is announced and given up costs nobody a result. The same holds for the files of a worker
-in the same daemon.
+The owner with the highest usage loses their oldest archive first, states before results. Space is reclaimed as an
+upload's bytes arrive, so an upload that is declared but abandoned evicts nothing. The same applies to the files of a
+worker in the same daemon.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from taskd.fileserver.local_worker import LocalWorker
 
 CHECK_S = 2.0  # Other programs can fill the disk too.
 REREAD_S = 60.0
-WORKER_STEP_BYTES = 64 << 20  # The worker lists all its files for each request, so it is not asked for each part.
-WORKER_TRIES = 3  # Another writer may take the room that the worker has just made.
+WORKER_STEP_BYTES = 64 << 20  # The worker lists all its files per request, so request space in large steps.
+WORKER_TRIES = 3  # Another writer may take the space that the worker just freed.
 
 
 class EvictionQueue:
-    """Old archives in the order in which they go. Pure."""
+    """Evictable archives in eviction order. Performs no I/O."""
 
     def __init__(self, archives: Iterable[OldArchive]) -> None:
         self.bytes_by_owner = Counter[str]()
-        self._by_owner = defaultdict[str, list[OldArchive]](list)  # The last archive of a list goes first.
+        self._by_owner = defaultdict[str, list[OldArchive]](list)  # Each list is evicted from the end.
         for archive in sorted(archives, key=lambda archive: (archive.rank, archive.name), reverse=True):
             self._by_owner[archive.owner].append(archive)
             self.bytes_by_owner[archive.owner] += archive.size_bytes
@@ -37,9 +37,9 @@ class EvictionQueue:
         return bool(self._by_owner)
 
     def pop(self, safe_bytes: Mapping[str, int]) -> OldArchive:
-        """Remove and return the next archive to evict, which belongs to the owner who uses most of the store.
+        """Remove and return the next archive to evict, taken from the owner with the highest total usage.
 
-        `safe_bytes` is what each owner has in the store apart from old archives.
+        `protected_bytes` is each owner's usage excluding evictable archives.
         """
         owner = max(self._by_owner, key=lambda owner: (self.bytes_by_owner[owner] + safe_bytes.get(owner, 0), owner))
         archive = self._by_owner[owner].pop()
@@ -51,26 +51,26 @@ class EvictionQueue:
 
 
 class StoreEvictor:
-    """Evicts old archives when uploads or the disk need space. Runs in the file process. Methods raise OSError."""
+    """Evicts archives when an upload or the disk needs space. Runs in the file server. Methods raise OSError."""
 
     def __init__(self, store: ArchiveStore, worker: LocalWorker | None = None) -> None:
         self._store = store
         self._worker = worker
         self._queue = EvictionQueue(())
-        self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.old_version` that the queue shows
+        self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.evictable_version` that the queue reflects
         self._reread_at = inf  # monotonic
         self._lock = asyncio.Lock()
 
     async def keep_room(self) -> None:
-        """Keep room for the database and for tasks on the same disk, until cancelled."""
+        """Keep enough disk space free for the database and for tasks on the same disk. Runs until canceled."""
         while True:
-            with contextlib.suppress(OSError):  # Uploads meet the same error, and report it.
+            with contextlib.suppress(OSError):  # Uploads hit the same error and report it.
                 await self.refresh()
                 await self.make_room(0)
             await asyncio.sleep(CHECK_S)
 
     async def refresh(self) -> None:
-        """Read the old archives again, if the daemon has changed them."""
+        """Rescan the evictable archives if the daemon has changed them."""
         async with self._lock:
             await self._refresh()
 
@@ -85,7 +85,7 @@ class StoreEvictor:
             self._store.recount()
 
     async def make_room(self, arriving_bytes: int) -> None:
-        """Evict until the store can take the next part of an upload."""
+        """Evict archives until the store can accept `incoming_bytes` more."""
         if not self._queue or not self._store.bytes_to_evict(arriving_bytes):
             return
         async with self._lock:
@@ -96,12 +96,12 @@ class StoreEvictor:
                 archive = self._queue.pop(safe_bytes)
                 await asyncio.to_thread(self._store.evict, archive)
                 left_bytes -= archive.size_bytes
-            # Reading everything after each eviction would be slow. But the daemon may have changed something meanwhile.
+            # Rescanning after every eviction would be slow, but the daemon may have changed something, so rescan later.
             self._read_version = self._store.old_version()
             self._reread_at = min(self._reread_at, time.monotonic() + REREAD_S)
 
     async def count_worker_files(self, announced_bytes: int) -> None:
-        """If the disk lacks room for an upload, let the store know how much the worker could delete for it."""
+        """If an upload does not fit on the disk, tell the store how much space the local worker could free."""
         if self._worker is None or announced_bytes > self._store.bytes_max:
             return
         room_without_worker = self._store.disk_room() + self._store.old_bytes.total()
@@ -109,9 +109,9 @@ class StoreEvictor:
             self._store.worker_evictable_bytes = await self._worker.evictable_bytes()
 
     async def take_room_from_worker(self, arriving_bytes: int, missing_bytes: int) -> None:
-        """Have the worker delete files if the next part of an upload does not fit. Raises DiskFull if that fails.
+        """Make the local worker delete files if an upload's next chunk does not fit. Raises DiskFull on failure.
 
-        `missing_bytes` is the rest of the upload, including this part.
+        `missing_bytes` is the remainder of the upload, including this chunk.
         """
         if self._worker is None or arriving_bytes <= self._store.disk_room():
             return

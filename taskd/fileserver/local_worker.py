@@ -1,6 +1,6 @@
 """Asks the worker in a scheduler's own daemon to free disk space for the file store.
 
-The worker's caches and kept directories may share a disk with the store, but only the worker can delete them
+The worker's caches and retained directories may share a disk with the store, but only the worker can delete them
 (daemon/worker/evictor.py).
 """
 
@@ -11,24 +11,24 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-ANSWER_S = 30.0  # An upload stands still meanwhile, and its sender gives up after a minute.
+ANSWER_S = 30.0  # The upload stalls meanwhile, and its sender times out after a minute.
 
 
 class StoreRoomWanted(Struct, frozen=True, tag=True):
-    """Asks the worker to delete files until the disk of the store has `free_bytes`."""
+    """Asks the worker to delete files until the store's disk has `free_bytes` free."""
 
     free_bytes: int
 
 
 class StoreRoomMade(Struct, frozen=True, tag=True):
-    """The worker has done what it can for a request."""
+    """Sent once the worker has freed as much as it can for a request."""
 
     request: StoreRoomWanted
-    evictable_bytes: int  # how much more of its own files it could delete
+    evictable_bytes: int  # how much more the worker could still delete
 
 
 class LocalWorker:
-    """The side of the file process. It sends one request at a time, so that uploads cannot flood the daemon."""
+    """The file server's proxy for the worker. Sends one request at a time, so uploads cannot flood the daemon."""
 
     def __init__(self, send: Callable[[StoreRoomWanted], None]) -> None:
         self._send = send
@@ -36,16 +36,16 @@ class LocalWorker:
         self._answers = asyncio.Queue[StoreRoomMade]()
 
     async def evictable_bytes(self) -> int:
-        """How much the worker could delete; 0 if it does not answer."""
+        """Return how many bytes the worker could delete, or 0 if it does not respond."""
         answer = await self._ask(StoreRoomWanted(free_bytes=0))
         return answer.evictable_bytes if answer is not None else 0
 
     async def make_room(self, free_bytes: int) -> None:
-        """Wait while the worker deletes files until `free_bytes` are free. That may fail, so measure afterwards."""
+        """Ask the worker to delete files until `free_bytes` are free, and wait. Best effort: measure afterwards."""
         await self._ask(StoreRoomWanted(free_bytes))
 
     def on_answer(self, answer: StoreRoomMade) -> None:
-        if self._lock.locked():  # Otherwise the request was given up.
+        if self._lock.locked():  # Otherwise the request was abandoned.
             self._answers.put_nowait(answer)
 
     async def _ask(self, request: StoreRoomWanted) -> StoreRoomMade | None:

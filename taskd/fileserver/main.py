@@ -1,13 +1,15 @@
-"""The file process: moves archives between this machine, the leader and the standbys, so that gigabytes never pass
-through the event loop that sends heartbeats. The daemon starts it (daemon/file_process.py).
+"""The file server: transfers archives between this machine, the leader and the standbys.
 
-It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
-A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
-archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
-`POST /v1/files/NAME` how many copies an archive has. The leader asks its standbys with a `POST` whether they have room.
-A waiting client starts a prefetch with a `POST`. old_replication.py has two more requests.
+It is a separate process, started by the daemon (daemon/file_process.py), so that gigabytes never pass through the event
+loop that sends heartbeats.
 
-It also carries the streams of `taskd exec`, `-t` and `--port`: see streams.py.
+It serves `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port over TLS.
+Non-leaders forward requests to the leader. Schedulers list each other's archives with `GET /v1/files/`. The leader's
+daemon gets per-owner usage from the same path, and an archive's replica count from `POST /v1/files/NAME`. `POST` is
+also used by the leader to check for space on its standbys, and by a waiting client to start a prefetch.
+evictable_replication.py defines two more requests.
+
+It also relays the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
 
 from __future__ import annotations
@@ -72,26 +74,26 @@ from taskd.util.ipc.stream_frames import STREAMS_PATH
 from taskd.util.system.descriptors import probe_descriptors
 from taskd.util.system.user_directory import UserDirectory
 
-IDLE_S = 75.0  # Time for the headers of a request to arrive.
-# How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.
+IDLE_S = 75.0  # Timeout for receiving a request's headers.
+# How long to keep draining a rejected body. Simple clients read the response only after sending everything.
 LINGER_S = 600.0
-CONNECTIONS_MAX = 250  # Connections from one machine or one local user. Another file process opens at most CALLS_MAX.
-WORKER_CONNECTIONS_MAX = 4096  # Connections with a worker key together, because one key works from many addresses.
-STREAMS_MAX = 1024  # Ends of streams together. Each can hold about 1.6 MiB that its reader has not taken.
-USER_STREAMS_MAX = 200  # Of one local user. Less than the half that the leader gives to a whole machine.
-UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
-FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
-COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
-FETCH_S = 10.0  # And this long for files that only a standby may have. Then its client sends them.
-USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
+CONNECTIONS_MAX = 250  # Per machine or local user. Another file server opens at most SCHEDULER_CONNECTIONS_MAX.
+WORKER_CONNECTIONS_MAX = 4096  # Total for connections with a worker key, because one key works from many addresses.
+STREAMS_MAX = 1024  # Total stream ends. Each can buffer about 1.6 MiB of unread data.
+USER_STREAMS_MAX = 200  # Per local user. Less than the half that the leader allows a whole machine.
+UPLOADS_MAX = 8  # Concurrent uploads to the leader per user, so that slow uploads cannot use up all connections.
+FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks share the quota of one worker-key machine.
+COUNT_COPIES_S = 5.0  # How long a submission waits for its files to be replicated.
+FETCH_S = 10.0  # How long a submission waits for files that only a standby may have, before the client resends them.
+USER_CHARS_MAX = 256  # User names are stored, and a worker key can invent them, so limit their length.
 MESSAGE_BYTES_MAX = 1 << 18
-PING = b"ping"  # A message from the daemon. The file process answers with a Pong.
+PING = b"ping"  # Sent by the daemon. The file server replies with a Pong.
 
-# Headers from the daemon and from other file processes.
+# Headers sent by the daemon and by other file servers.
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
 _ADMIN_HEADER = "X-Taskd-Admin"  # The user in USER_HEADER is an administrator.
 _WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented the user in USER_HEADER.
-_RESULT_HEADER = "X-Taskd-Result"  # The archive is the result of a task. The value is the ticket of its attempt.
+_RESULT_HEADER = "X-Taskd-Result"  # The archive is a task's result. The value is the attempt's ticket.
 
 _decode_news = msgspec.msgpack.Decoder(Cluster | CheckedClaim | StoreRoomMade).decode
 
@@ -103,34 +105,34 @@ class Setup(Struct, frozen=True):
     keys: str  # the content of the key file
     directory: str
     config: Config
-    secret: str  # signs the keys with which tasks use files.sock
+    secret: str  # signs the keys that tasks use on files.sock
 
 
 class Pong(Struct, frozen=True, tag=True):
-    """The answer to a PING."""
+    """The response to a PING."""
 
-    fault: str  # Why this process cannot store or move files. Empty if it can.
+    fault: str  # Why this process cannot store or transfer files. Empty if it is healthy.
     problems: tuple[Problem, ...] = ()
 
 
 class FilesConnection(HttpConnection):
-    """One connection, and who is at the other end."""
+    """An HTTP connection and the identity of its peer."""
 
     def __init__(self, process: FileProcess, http: web.Server) -> None:
         super().__init__(http, keepalive_timeout=IDLE_S, lingering_time=LINGER_S, read_bufsize=PART_BYTES)
-        self.source = ""  # the uid of a local user, or the address of another machine
-        self.node_id = 0  # 0: a process of this machine
+        self.source = ""  # a local user's UID, or another machine's address
+        self.node_id = 0  # 0 for a local process
         self.is_scheduler = False
         self.has_worker_key = False  # the peer has only the worker key
-        self.caller: Caller | None = None  # a user of this machine who may use the API; see `admit`
+        self.caller: Caller | None = None  # set for a local user who may use the API; see `admit`
         self._file_process = process
         self._connection_counter: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
-        self._unknown_peer: socket.socket | None = None  # a local peer whose user is not looked up yet
+        self._unknown_peer: socket.socket | None = None  # a local peer whose user has not been looked up yet
         self._early_admission: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Identify the peer. Connections above the limit are closed."""
+        """Identify the peer, and abort the connection if it exceeds a limit."""
         super().connection_made(transport)
         assert isinstance(transport, asyncio.Transport)
         try:
@@ -151,7 +153,7 @@ class FilesConnection(HttpConnection):
                 worker_connections.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
-        """Find out who the peer is: a local user by the socket's credentials, or a node by its TLS certificate."""
+        """Identify a local user by socket credentials, or a node by its TLS certificate."""
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
             self._unknown_peer = peer
@@ -170,15 +172,15 @@ class FilesConnection(HttpConnection):
     async def _admit_early(self) -> None:
         """Look up the local user as soon as the connection is made.
 
-        Tasks can run under accounts from a pool, and by the first request the account may belong to another owner.
+        Tasks can run under pooled accounts, and by the first request the account may belong to another owner.
         """
-        with contextlib.suppress(DirectoryHangs, OSError):  # The request tries again, and reports the error.
+        with contextlib.suppress(DirectoryHangs, OSError):  # The request retries and reports the error.
             await self.admit()
 
     async def admit(self) -> None:
-        """Set `caller`, if the peer is a user of this machine who may use the API. Raises DirectoryHangs, OSError."""
+        """Set `caller` if the peer is a local user who may use the API. Raises DirectoryHangs, OSError."""
         if self._unknown_peer is not None:
-            with contextlib.suppress(Forbidden):  # The peer may still show the key of a task.
+            with contextlib.suppress(Forbidden):  # The peer may still present a task key.
                 caller = await self._file_process.authenticator.admit(self._unknown_peer)
                 is_daemon = int(self.source) == os.geteuid()
                 if is_daemon or patterns_of(caller, self._file_process.restricted_users) is None:
@@ -186,7 +188,7 @@ class FilesConnection(HttpConnection):
             self._unknown_peer = None
 
     def has_valid_key(self) -> bool:
-        """False if the grace period of the peer's cluster key has ended since it has connected."""
+        """Whether the peer's cluster key is still accepted. Its grace period may have expired since it connected."""
         try:
             if self._tls is not None:
                 self._file_process.ring.credentials_of(self._tls.context)
@@ -203,7 +205,7 @@ class FilesConnection(HttpConnection):
         self._file_process.worker_connections.discard(self)
 
     def move_to_counter(self, counter: Counter[str] | None) -> None:
-        """Move this connection from the counter in which it is counted to `counter`; with None, stop counting it."""
+        """Count this connection in `counter` instead of its current one, or stop counting it if None."""
         if self._connection_counter is not None:
             self._connection_counter -= Counter((self.source,))
         if counter is not None:
@@ -212,18 +214,18 @@ class FilesConnection(HttpConnection):
 
 
 class FileProcess:
-    """The state and the HTTP handlers of the file process."""
+    """The file server's state and HTTP handlers."""
 
     def __init__(self, setup: Setup, control: socket.socket) -> None:
         self.ring = KeyRing(parse_keys(setup.keys), setup.node)
         self._users = UserDirectory()
         api = setup.config.api
         self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
-        self.restricted_users = api.restricted_users  # Their tasks have no files.
+        self.restricted_users = api.restricted_users  # Their tasks cannot use files.
         self.failures = FailedRequests("the process that moves files")
         self.connections: Counter[str] = Counter()  # by source
         self.worker_connections: set[FilesConnection] = set()  # the connections with a worker key
-        self._stream_ends: Counter[str] = Counter()  # by source. These are not in `connections`.
+        self._stream_ends: Counter[str] = Counter()  # by source; not counted in `connections`
         self._secret = setup.secret
         self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
         self._is_cache = "scheduler" not in setup.node.roles
@@ -244,7 +246,7 @@ class FileProcess:
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
-        serving: list[object] = [  # References that keep the servers alive until the end.
+        serving: list[object] = [  # Holds references so that the servers and tasks stay alive.
             UnixListener(local, lambda: FilesConnection(self, http), self.failures),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
@@ -270,7 +272,7 @@ class FileProcess:
             self._control.send(msgspec.msgpack.encode(message))
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer a request, turn errors into JSON responses, and record the outcome for the node's problem reports."""
+        """Handle a request, convert errors to JSON responses, and record the outcome for problem reports."""
         kind = _kind_of(request)
         try:
             response = await self._answer(request)
@@ -284,14 +286,14 @@ class FileProcess:
             self.failures.failed(kind, TaskdError())
             raise
         else:
-            if response.status < HTTPStatus.BAD_REQUEST:  # An error of the leader is only passed on.
+            if response.status < HTTPStatus.BAD_REQUEST:  # Error responses here are merely forwarded from the leader.
                 self.failures.succeeded(kind)
             return response
         self.failures.failed(kind, failure)
         return web.json_response(error_document(failure), status=failure.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Authorize a request, and route it to its handler. Raises TaskdError."""
+        """Authorize a request and route it to its handler. Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if not client.has_valid_key():
@@ -303,7 +305,7 @@ class FileProcess:
             try:
                 await client.admit()
             except DirectoryHangs:
-                if task_rights is None:  # The key of a task is enough to store its results.
+                if task_rights is None:  # A task key is sufficient to store results.
                     raise
         if not (client.node_id or client.caller):
             if task_rights is None:
@@ -313,7 +315,7 @@ class FileProcess:
 
         if request.path.startswith(STREAMS_PATH):
             return await self._serve_stream(request, client)
-        # The daemon is an administrator, except when it acts for a user.
+        # The daemon is an administrator unless it is acting on behalf of a user.
         is_local_admin = client.caller is not None and client.caller.is_admin and USER_HEADER not in request.headers
         if not NAME.fullmatch(name):
             if not (client.is_scheduler or is_local_admin):
@@ -327,7 +329,7 @@ class FileProcess:
                 return await self._get_while_uploading(request, client, name)
             case "GET" | "HEAD":
                 return await self._get(request, client, name, used_utc)
-            case "PUT" if used_utc is not None:  # Only replication sends a time of last use.
+            case "PUT" if used_utc is not None:  # Only replication sends a last-use time.
                 return await self._put_replica(request, name, used_utc)
             case "PUT":
                 return await self._put(request, client, name, task_rights)
@@ -347,7 +349,7 @@ class FileProcess:
         raise NotFound
 
     async def _answer_about_store(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
-        """Answer a scheduler or our daemon about the whole store: which archives it lacks or has, or its usage."""
+        """Handle a store-wide request from a scheduler or the local daemon: a lookup, a listing or a usage report."""
         if (request.method, name) == ("POST", LOOKUP_NAME):
             lookup = msgspec.msgpack.decode(await request.read(), type=ArchiveLookup)
             absent = await self._old_replicas.look_up(lookup, asks_others=not client.is_scheduler)
@@ -359,7 +361,7 @@ class FileProcess:
         if not client.is_scheduler:
             await self._evictor.refresh()
             return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
-        # The leader asks for our list often while we lack an archive, so compare now.
+        # The leader polls our listing while we are missing an archive, so compare now.
         if client.node_id == self._other_schedulers.cluster.leader:
             self._replicas.compare_now.set()
         return web.Response(body=await self._replicas.listing())
@@ -370,21 +372,22 @@ class FileProcess:
         try:
             self._store.check_room(size, sender, is_result=is_result)
         except DiskFull:
-            await self._evictor.refresh()  # Archives that have just become old must not cause a refusal.
+            await self._evictor.refresh()  # Archives that just became evictable must not cause a rejection.
             self._store.check_room(size, sender, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Relay one end of a stream until it closes. Raises Unavailable if its source has too many open.
 
-        Streams last for hours, so they are counted apart from the connections that transfer files.
+        Streams can last for hours, so they are counted separately from file transfers.
         """
         is_local = not client.node_id
         if client.caller is not None:
             client.move_to_counter(None)
-            client.source = f"user {client.caller.user}"  # An owner's login and tasks have two uids, and one share.
+            # An owner's login and tasks have different UIDs but share a quota.
+            client.source = f"user {client.caller.user}"
         own_count = self._stream_ends[client.source]
         free_count = STREAMS_MAX - self._stream_ends.total()
-        # A source gets half of what the others leave, so that one machine cannot take all.
+        # A source gets half of what the others leave, so one machine cannot take everything.
         if own_count >= free_count or (is_local and own_count >= USER_STREAMS_MAX):
             client.move_to_counter(self.connections)
             details = {"owner": client.source} if free_count else {}
@@ -393,17 +396,17 @@ class FileProcess:
             client.move_to_counter(self._stream_ends)
             path = request.path.removeprefix(STREAMS_PATH)
             await self._streams.serve(path, request.transport, is_local=is_local, is_allowed=client.has_valid_key)
-        return web.Response()  # The connection is closed, so this is not sent.
+        return web.Response()  # Never sent: the connection is already closed.
 
     async def _get(
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_utc: float | None
     ) -> web.StreamResponse:
-        """Answer a GET or HEAD for an archive. For a GET, a missing archive is first fetched from a scheduler.
+        """Handle a GET or HEAD for an archive. A GET first fetches a missing archive from a scheduler.
 
-        Other schedulers also use this request to pass on an archive's time of last use (`used_utc`), or that `taskd
-        clean` has deleted it.
+        Other schedulers also use this request to propagate an archive's last-use time (`used_utc`) or its deletion by
+        `taskd clean`.
         """
-        # Do not fetch for a scheduler: it asks every other scheduler itself.
+        # Do not fetch on behalf of a scheduler: it queries the other schedulers itself.
         if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
             if WHILE_FETCHING_QUERY not in request.query:
                 await self._replicas.fetch(name)
@@ -429,7 +432,7 @@ class FileProcess:
     async def _get_while_uploading(
         self, request: web.BaseRequest, client: FilesConnection, name: str
     ) -> web.StreamResponse:
-        """Answer another node's prefetch. If the archive is still arriving, it is passed on as it grows."""
+        """Handle another node's prefetch. An archive that is still being uploaded is streamed as it arrives."""
         if not self._store.path(name).exists() and (found := self._replicas.open_upload(name)):
             upload = found.upload
             headers = replication.replica_headers(upload.used_utc, upload.sender) if client.is_scheduler else {}
@@ -438,7 +441,7 @@ class FileProcess:
         return await self._get(request, client, name, used_utc=None)
 
     def _replica_headers(self, name: str) -> dict[str, str]:
-        """`replica_headers` for a stored archive. Raises NotFound."""
+        """Return `replica_headers` for a stored archive. Raises NotFound."""
         # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between would
         # be sent without its sender.
         try:
@@ -450,7 +453,7 @@ class FileProcess:
     async def _put(
         self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
     ) -> web.Response:
-        """Handle an upload: store it if this node leads, and otherwise forward it to the leader."""
+        """Store an upload if this node is the leader, otherwise forward it to the leader."""
         is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
         sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
@@ -464,10 +467,10 @@ class FileProcess:
     async def _receive_claimed(
         self, request: web.BaseRequest, client: FilesConnection, name: str, sender: Sender
     ) -> web.Response:
-        """Receive a result or a copy from a machine that has only the worker key, and may have invented all headers.
+        """Receive a result or snapshot from a machine that has only the worker key, so its headers are untrusted.
 
         The upload counts against that machine's quota, unless the daemon confirms that the attempt was assigned to the
-        machine, and that the task was not submitted with a worker key.
+        machine and that the task was not submitted with a worker key.
         """
         ticket = request.headers[_RESULT_HEADER]
         verdict = ClaimVerdict.REFUTED
@@ -477,26 +480,26 @@ class FileProcess:
         if verdict is ClaimVerdict.ASSIGNED:
             sender = sender._replace(machine="")
         elif verdict is not ClaimVerdict.OF_WORKER and copy is not None and copy.is_result:
-            sender = sender._replace(copy=copy._replace(chain="").text)  # So it cannot take the room of any copies.
+            sender = sender._replace(copy=copy._replace(chain="").text)  # Prevent it from superseding snapshots.
         try:
             return await self._receive(request, name, sender, is_result=True)
         except TooLarge as error:
             if verdict is not ClaimVerdict.UNKNOWN:
                 raise
-            # After this error, the worker keeps the files and tries again.
+            # On DiskFull, the worker keeps the files and retries.
             raise DiskFull(f"the leader does not know this attempt yet, and {error.message}") from None
 
     async def _receive(self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool) -> web.Response:
-        """On the leader: store an upload, replicate it, and answer with the number of schedulers that have it.
+        """On the leader, store and replicate an upload, and respond with its replica count.
 
-        An upload named SIZE_CHECK_NAME only asks whether there is room.
+        An upload named SIZE_CHECK_NAME only checks for space.
         """
         if is_result:
-            self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
+            self._store.renew(name)  # The same archive may already be stored and about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
             await self._check_room(size, sender, is_result=is_result)
-            if not is_result:  # A result is accepted even if the standbys are full: one copy is better than none.
+            if not is_result:  # A result is accepted even if the standbys are full: one replica is better than none.
                 await self._replicas.check_room(size, sender)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
@@ -521,7 +524,7 @@ class FileProcess:
     async def _forward_upload(
         self, request: web.BaseRequest, name: str, sender: Sender, task: TaskRights | None
     ) -> web.Response:
-        """Stream a local upload to the leader. Another node gets NoLeader, because it must ask the leader itself."""
+        """Stream a local upload to the leader. Other nodes get NoLeader and must contact the leader directly."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if client.node_id:
@@ -533,7 +536,7 @@ class FileProcess:
         return await self._ask_leader("PUT", name, data=body_parts(request), headers=headers, expect100=True)
 
     async def _ask_leader(self, method: str, name: str, **options: Any) -> web.Response:
-        """Send a request to the leader, and return its answer as our response. An answer of unknown size is refused."""
+        """Send a request to the leader and relay its response. Oversized or unsized responses are rejected."""
         async with self._other_schedulers.ask(self._other_schedulers.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
                 raise self._other_schedulers.leader().error("the leader's answer is too long")
@@ -541,9 +544,9 @@ class FileProcess:
             return web.Response(status=response.status, body=body, content_type="application/json")
 
     async def _delete(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
-        """Release an archive. It is kept only as long as unfinished tasks need it.
+        """Release an archive, so that it is retained only while unfinished tasks need it.
 
-        Another user's archive is kept. This is not an error, because two users can send the same bytes.
+        Releasing another user's archive is a no-op rather than an error, because two users can upload the same bytes.
         """
         asker = _sender(request, client, None)
         is_for_user = not asker.is_admin and (not client.node_id or USER_HEADER in request.headers)
@@ -565,10 +568,10 @@ class FileProcess:
     async def _keep_or_release(
         self, request: web.BaseRequest, name: str, sender: Sender, client: FilesConnection
     ) -> web.Response:
-        """Renew (POST) or release (DELETE) a pack, which is one archive of a copy of a task's directory.
+        """Renew (POST) or release (DELETE) a pack, which is one archive of a snapshot.
 
-        A task renews the packs that its next copy reuses. It may release only those that it uploaded for the same copy.
-        A node that does not lead forwards the request.
+        A task renews the packs that its next snapshot reuses, and may release only those that it uploaded for the same
+        snapshot. Non-leaders forward the request.
         """
         copy = CopyId.parse(request.headers[COPY_HEADER])
         assert copy is not None
@@ -590,7 +593,7 @@ class FileProcess:
             raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
 
     async def _replicate_and_count(self, name: str) -> web.Response:
-        """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
+        """Renew and replicate an archive that a new task needs, and respond with its replica count."""
         await self._fetch_in_time(name)
         self._store.renew(name)
         count = 1
@@ -600,12 +603,12 @@ class FileProcess:
 
 
 def _is_about_pack(request: web.BaseRequest) -> bool:
-    """Whether a task asks to keep or to release an archive of a copy of its directory."""
+    """Whether this is a task's request to renew or release a snapshot pack."""
     return request.method in ("POST", "DELETE") and CopyId.parse(request.headers.get(COPY_HEADER, "")) is not None
 
 
 def _kind_of(request: web.BaseRequest) -> str:
-    """The kind of a request, for FailedRequests. Kinds differ if one can fail while the other succeeds."""
+    """Classify a request for FailedRequests. Requests that can fail independently get different kinds."""
     if request.path.startswith(STREAMS_PATH):
         return "streams"
     if request.path.endswith(SIZE_CHECK_NAME):
@@ -621,39 +624,39 @@ def _kind_of(request: web.BaseRequest) -> str:
 
 
 def _fault(directory: Path) -> str:
-    """Why this process cannot work with the store in `directory`. Empty if it can."""
+    """Return the reason why the store in `directory` is unusable, or "" if it is healthy."""
     _, shortage = probe_descriptors()
     if shortage is not None:
         return shortage.strerror or str(shortage)
     try:
         return os.strerror(errno.EROFS) if os.statvfs(directory).f_flag & os.ST_RDONLY else ""
-    except FileNotFoundError:  # The first archive creates the directory.
+    except FileNotFoundError:  # The directory is created with the first archive.
         return ""
     except OSError as error:
         return error.strerror or str(error)
 
 
 def machine_error(error: OSError, node_name: str) -> TaskdError:
-    """The answer to a request that has met a fault of this machine. The sender must keep its files and try again."""
+    """Convert a local OSError into an API error that tells the sender to keep its files and retry."""
     kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
     return kind(f"files cannot be stored or read on {node_name}: {error.strerror}")
 
 
 async def _next_message(control: socket.socket) -> bytes:
-    """The next message from the daemon. Empty if the daemon has ended."""
+    """Receive the next message from the daemon, or b"" if the daemon has exited."""
     try:
         return await asyncio.get_running_loop().sock_recv(control, MESSAGE_BYTES_MAX)
-    except ConnectionResetError:  # The daemon was killed before it had read our messages.
+    except ConnectionResetError:  # The daemon was killed with our messages still unread.
         return b""
 
 
 def sender_of(caller: Caller) -> Sender:
-    """The sender that is charged for the uploads of an API caller."""
+    """Return the sender to charge for an API caller's uploads."""
     return Sender(caller.user, caller.is_admin, FROM_WORKERS if caller.origin == "worker" else "")
 
 
 def sender_headers(sender: Sender) -> dict[str, str]:
-    """The headers of a request that is made on behalf of `sender`."""
+    """Return the headers for a request made on behalf of `sender`."""
     headers = {USER_HEADER: quote(sender.user)}
     if sender.is_admin:
         headers[_ADMIN_HEADER] = "1"
@@ -665,9 +668,9 @@ def sender_headers(sender: Sender) -> dict[str, str]:
 
 
 def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
-    """Who is charged for an upload.
+    """Determine who is charged for an upload.
 
-    Administrators and other nodes may act for a user. A node with a worker key cannot act for an administrator.
+    Administrators and other nodes may act on behalf of a user. A node with a worker key cannot act as an administrator.
     """
     if task is not None:
         return Sender(task.owner, machine=FROM_WORKERS if task.origin == "worker" else "")
@@ -685,12 +688,12 @@ async def _serve(control: socket.socket, local: socket.socket, remote: socket.so
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
     await FileProcess(setup, control).serve(local, remote)
-    # Exit at once, because the next daemon needs the socket and the port. The next file process removes partial files.
+    # Exit immediately: the next daemon needs the socket and port. The next file server removes partial files.
     os._exit(0)
 
 
 def main(arguments: list[str]) -> None:
-    """`arguments` are the descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
+    """Run the file server. `arguments` are descriptors: the control socket, files.sock and a scheduler's file port."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # The daemon handles these, and then closes the control socket.
+        signal.signal(number, signal.SIG_IGN)  # The daemon handles these and then closes the control socket.
     asyncio.run(_serve(*(socket.socket(fileno=int(fd)) for fd in arguments)))

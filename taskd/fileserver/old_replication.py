@@ -1,8 +1,8 @@
-"""What schedulers exchange about old archives and about deletions. replication.py deals with the safe archives.
+"""Synchronizes evictable archives and deletions between schedulers. replication.py handles protected archives.
 
-*Old* archives are results and states past their retention time, which stay only until their space is needed.
-A scheduler fetches an old archive only into free room, and never one that it has deleted. `taskd clean` holds for all
-schedulers, also for one that was away. An eviction holds only for the scheduler that needed the room.
+Evictable archives are results and states past their retention time. A scheduler fetches one only if it fits in free
+space, and never refetches one that it deleted. `taskd clean` applies to all schedulers, including any that were
+offline. An eviction applies only to the scheduler that needed the space.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ from taskd.schema.tasks import ArchiveName
 LISTING_NAME = "old"  # `GET /v1/files/old`
 LOOKUP_NAME = "absent"  # `POST /v1/files/absent`
 LOOKUP_NAMES_MAX = 10_000
-COMPARE_OLD_S = 3600.0  # Apart from that, schedulers compare when they meet.
+COMPARE_OLD_S = 3600.0  # Schedulers also sync when they connect.
 
 _Answer = TypeVar("_Answer")
 
 
 class OldListing(Struct, frozen=True):
-    """The old archives of a scheduler, and when `taskd clean` has deleted others."""
+    """A scheduler's evictable archives, and the times at which `taskd clean` deleted others."""
 
     archives: list[OldArchive]
     cleaned: dict[ArchiveName, float]
 
 
 class ArchiveLookup(Struct, frozen=True):
-    """Asks which of these archives are absent. With `keeps`, old ones become safe, because a new task needs them."""
+    """Asks which archives are absent. `should_retain` protects evictable ones, because a new task needs them."""
 
     names: list[ArchiveName]
     keeps: bool
 
 
 class OldReplicas:
-    """The old archives and the tombstones of this scheduler, and those of the others. Methods raise OSError."""
+    """Synchronizes evictable archives and tombstones with the other schedulers. Methods raise OSError."""
 
     def __init__(self, store: ArchiveStore, others: OtherSchedulers, copies: Copies, evictor: StoreEvictor) -> None:
         self.compare_now = asyncio.Event()
@@ -56,11 +56,11 @@ class OldReplicas:
         self._evictor = evictor
 
     def listing(self) -> OldListing:
-        """List our old archives and the deletions by `taskd clean`, for another scheduler. Blocks on the disk."""
+        """List the evictable and cleaned archives for another scheduler. Does blocking disk I/O."""
         return OldListing(self._store.all_old(), self._store.tombstones.times("cleaned"))
 
     async def look_up(self, lookup: ArchiveLookup, *, asks_others: bool) -> AbsentArchives:
-        """The archives that this scheduler lacks. With `asks_others`, those that no scheduler that answers has."""
+        """Return the archives absent here and, with `should_query_others`, from all reachable schedulers too."""
         if lookup.keeps:
             await asyncio.to_thread(self._store.keep_for_task, lookup.names)
         absent = await asyncio.to_thread(self._store.absent, lookup.names)
@@ -75,14 +75,14 @@ class OldReplicas:
         if not have_all_answered:
             for name, deletion in absent.items():
                 if deletion is not None and deletion.reason == "evicted":
-                    absent[name] = None  # The silent scheduler may still have this archive.
+                    absent[name] = None  # An unreachable scheduler may still have this archive.
         return absent
 
     async def _look_up_at(self, port: FilesPort, absent: AbsentArchives, *, keeps: bool) -> None:
-        """Ask another scheduler about the archives in `absent`, and remove from that dict those that it has.
+        """Query another scheduler about the archives in `absent`, and remove those that it has from the dict.
 
-        If it lacks one too, its record of the deletion, if any, replaces ours. It is not asked about archives that
-        `taskd clean` has deleted, because that holds for all schedulers.
+        If it is also missing one, its tombstone (if any) replaces ours. Cleaned archives are skipped, because
+        `taskd clean` applies to all schedulers.
         """
         names = [name for name, deletion in absent.items() if deletion is None or deletion.reason != "cleaned"]
         if not names:
@@ -96,7 +96,7 @@ class OldReplicas:
                 del absent[name]
 
     async def keep_complete(self) -> None:
-        """Compare with the other schedulers, until cancelled."""
+        """Periodically sync with the other schedulers until canceled."""
         while True:
             self.compare_now.clear()
             pause_s = COMPARE_OLD_S
@@ -109,7 +109,7 @@ class OldReplicas:
                 await asyncio.wait_for(self.compare_now.wait(), pause_s)
 
     async def compare(self, port: FilesPort) -> None:
-        """Apply another scheduler's deletions by `taskd clean`, and fetch its old archives as far as they fit here.
+        """Apply another scheduler's `taskd clean` deletions, and fetch as many of its evictable archives as fit.
 
         Raises Unavailable, OSError.
         """
@@ -118,21 +118,21 @@ class OldReplicas:
         await self._evictor.refresh()
         for archive in lacking:
             if self._store.has_free_room(archive.size_bytes):
-                with contextlib.suppress(TaskdError):  # The next comparison finds the archive again.
+                with contextlib.suppress(TaskdError):  # The next sync will retry.
                     await self._replicas.fetch(archive.name, archive.ended_utc)
                     await asyncio.to_thread(self._store.retire, archive.name, archive.kind, archive.ended_utc)
 
     def _apply_listing(self, theirs: OldListing) -> list[OldArchive]:
-        """Apply another scheduler's deletions by `taskd clean`, and return its old archives that we should fetch.
+        """Apply another scheduler's `taskd clean` deletions, and return the evictable archives to fetch from it.
 
-        The archives that would be evicted last come first.
+        The result is in reverse eviction order.
         """
         for name, cleaned_utc in theirs.cleaned.items():
             self._store.apply_remote_clean(name, cleaned_utc)
         absent = self._store.absent([archive.name for archive in theirs.archives])
 
         def is_lacking(archive: OldArchive) -> bool:
-            """Whether an archive is missing here, and we have not deleted it on purpose since its task ended."""
+            """Whether an archive is absent here and was not deliberately deleted after its task finished."""
             deletion = absent.get(archive.name)
             return archive.name in absent and (deletion is None or deletion.at_utc < archive.ended_utc)
 
@@ -141,7 +141,7 @@ class OldReplicas:
     async def _ask(
         self, port: FilesPort, method: str, name: str, body: bytes | None, kind: type[_Answer], timeout_s: float
     ) -> _Answer:
-        """Send a request to another scheduler, and decode its answer as `kind`. Raises Unavailable."""
+        """Send a request to another scheduler and decode the response. Raises Unavailable."""
         async with self._other_schedulers.ask(
             port, method, name, data=body, timeout=aiohttp.ClientTimeout(timeout_s)
         ) as response:

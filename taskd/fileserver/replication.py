@@ -1,8 +1,8 @@
-"""Keeps each safe archive on all schedulers.
+"""Replicates every protected archive to all schedulers.
 
-The leader sends a new archive to all standbys before it answers. Apart from that, each scheduler compares its list of
-archives with those of the others, and fetches what it lacks. That repairs a copy that failed, and a replaced disk.
-For old archives, see old_replication.py.
+The leader sends a new archive to all standbys before it responds. In addition, each scheduler periodically compares its
+archive list with the others' and fetches what it is missing, which recovers from failed replication and replaced disks.
+For evictable archives, see evictable_replication.py.
 """
 
 from __future__ import annotations
@@ -35,37 +35,36 @@ from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_H
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
-SILENCE_S = 60.0  # A transfer without progress is given up after this time.
-# A copy to a standby is given up below this speed. The standby fetches the archive later.
+SILENCE_S = 60.0  # A transfer that makes no progress for this long is abandoned.
+# Slower replication to a standby is abandoned. The standby fetches the archive later.
 COPY_BYTES_PER_S_MIN = 1 << 20
-# Time for a standby to confirm a release. A slower standby learns of the release from the next comparison.
+# A standby that takes longer to confirm a release learns of it in the next sync.
 RELEASE_S = 5.0
-ROOM_S = 5.0  # Time for a standby to say whether it has room. Its file process may have to start first.
-PREFETCHES_MAX = 8  # Each holds a connection to the leader for as long as somebody's upload takes.
+ROOM_S = 5.0  # The standby's file server may have to start first.
+PREFETCHES_MAX = 8  # Each holds a connection to the leader for the duration of an upload.
 COMPARE_S = 60.0
-COMPARE_AGAIN_S = 2.0  # Pause between two comparisons while copies are missing.
-USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: when the archive was last used here.
-CLEANED_HEADER = "X-Taskd-Cleaned"  # From the daemon, and to a standby: `taskd clean` has deleted the archive.
-# Sent to another scheduler: who is charged for the archive, so that the users' shares still apply under the next
-# leader.
+COMPARE_AGAIN_S = 2.0  # Delay between syncs while replicas are missing.
+USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: the archive's last-use time on this node.
+CLEANED_HEADER = "X-Taskd-Cleaned"  # Sent by the daemon and to standbys: `taskd clean` deleted the archive.
+# Sent to another scheduler: who is charged for the archive, so that user quotas survive a failover.
 SENDER_HEADER = "X-Taskd-Sender"
-SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the bytes for which it is asked whether it has room.
+SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the number of bytes to check space for.
 
 _REFUSALS = {kind.status: kind for kind in (TooLarge, DiskFull)}
-# A client waits for the copies, and for 30 s in all. A silent standby fetches the archive later.
+# A client waits for replication, with a total timeout of 30 s. An unresponsive standby fetches the archive later.
 _QUESTION_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=CONNECT_S)
 _Result = TypeVar("_Result")
 
 
 class Comparison(Struct, frozen=True, tag=True):
-    """What the file process reports to its daemon. `problems` is empty if all these schedulers have all archives."""
+    """The file server's sync report to its daemon. `problems` is empty if every scheduler has every archive."""
 
     cluster: Cluster
-    problems: dict[int | None, str]  # by the node id of the other scheduler; None for a fault of this one
+    problems: dict[int | None, str]  # by the other scheduler's node ID; None for a local error
 
 
 class Copies:
-    """The archives of this node, and their copies on other schedulers."""
+    """Receives, fetches and replicates this node's archives."""
 
     def __init__(self, store: ArchiveStore, others: OtherSchedulers, evictor: StoreEvictor) -> None:
         self.compare_now = asyncio.Event()
@@ -74,12 +73,12 @@ class Copies:
         self._evictor = evictor
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._prefetches: dict[str, asyncio.Task[None]] = {}
-        # Each with its `OpenUpload.settled`. An archive has its name before its disk has confirmed that.
+        # Maps to `ActiveUpload.settled`. An archive gets its final name before the rename is durable.
         self._open_uploads: dict[Upload, asyncio.Future[None]] = {}
         self._replication_tasks: dict[str, asyncio.Task[int]] = {}
 
     async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
-        """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
+        """Write `content` to an upload and commit it. Raises TaskdError, OSError, aiohttp.ClientError."""
         self._open_uploads[upload] = asyncio.get_running_loop().create_future()
         try:
             while True:
@@ -94,10 +93,11 @@ class Copies:
         except TimeoutError:
             raise TooSlow from None
         finally:
-            await asyncio.shield(self._close_upload(upload))  # Otherwise a client that leaves now would not be charged.
+            # Shielded, or a client that disconnects now would not be charged.
+            await asyncio.shield(self._close_upload(upload))
 
     async def _close_upload(self, upload: Upload) -> None:
-        """Close the file of an upload, delete it if it is incomplete, and update the store's accounting."""
+        """Close an upload's file, delete it if incomplete, and update the store's accounting."""
         try:
             await asyncio.to_thread(upload.drop)
         finally:
@@ -107,7 +107,7 @@ class Copies:
             del self._open_uploads[upload]
         self._store.end(upload)
 
-    # -- One archive ---------------------------------------------------------------------------------------------------
+    # -- Single archives -----------------------------------------------------------------------------------------------
 
     async def fetch(self, name: str, used_utc: float | None = None) -> None:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
@@ -118,7 +118,7 @@ class Copies:
     def prefetch(self, name: str) -> None:
         """Start downloading an archive that the leader may still be receiving (cut-through).
 
-        A failure is ignored, because `fetch` then downloads the archive as usual.
+        A failure is ignored, because `fetch` then downloads the archive normally.
         """
         is_on_its_way = name in self._downloads or self.open_upload(name) is not None
         is_needed = not (is_on_its_way or self._other_schedulers.is_led_from_here or self._store.path(name).exists())
@@ -126,25 +126,25 @@ class Copies:
             _start_once(self._prefetches, name, lambda: self._follow_upload(name))
 
     async def wait_for_prefetch(self, name: str) -> None:
-        """Wait until no prefetch of this archive runs, so that it does not cross the network twice."""
+        """Wait for any prefetch of this archive to finish, so that it is not transferred twice."""
         while name in self._prefetches:
             await asyncio.wait([self._prefetches[name]])
 
     def open_upload(self, name: str) -> OpenUpload | None:
-        """The newest upload through which this archive is arriving, if any."""
+        """Return the newest in-progress upload of this archive, if any."""
         for upload, settled in reversed(self._open_uploads.items()):
             if upload.path.name == name:
                 return OpenUpload(upload, settled)
         return None
 
     async def copy(self, name: str) -> int:
-        """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
+        """Try to replicate an archive to all connected schedulers, and return its replica count."""
         return await _single_flight(self._replication_tasks, name, lambda: self._send_to_all(name))
 
     async def check_room(self, size: int, sender: Sender) -> None:
-        """Raise TooLarge or DiskFull if a connected scheduler would refuse so many bytes from this sender.
+        """Raise TooLarge or DiskFull if any connected scheduler would reject `size` bytes from this sender.
 
-        A scheduler that does not answer refuses nothing, so it cannot stop the cluster.
+        Unresponsive schedulers are ignored, so that they cannot block the cluster.
         """
         ports = self._other_schedulers.cluster.schedulers
         for refusal in await asyncio.gather(*(self._refusal_of(port, size, sender) for port in ports)):
@@ -152,7 +152,7 @@ class Copies:
                 raise refusal
 
     async def _refusal_of(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
-        """Ask a scheduler whether it has room, and return its refusal; None if it has room or does not answer."""
+        """Return a scheduler's error if it has no space for `size` bytes, or None if it does or is unresponsive."""
         headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
         timeout = aiohttp.ClientTimeout(ROOM_S)
         with contextlib.suppress(Unavailable):
@@ -165,10 +165,10 @@ class Copies:
         return None
 
     async def release(self, name: str, *, is_cleaned: bool = False) -> None:
-        """Release an archive here and on all connected schedulers, as far as that works.
+        """Release an archive here and, best effort, on all connected schedulers.
 
-        Otherwise this scheduler could delete it before the others have compared their lists, and would fetch it again.
-        With `is_cleaned`, our daemon has deleted it for `taskd clean`, and the others delete it at once.
+        Otherwise this scheduler could delete it before the others have synced, and would fetch it again. `is_cleaned`
+        means that the daemon deleted it for `taskd clean`, so the others delete it immediately.
         """
         self._store.release(name)
         headers = {USED_HEADER: str(RELEASED_UTC)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
@@ -177,7 +177,7 @@ class Copies:
         )
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
-        """Tell one scheduler of a release, which the headers of a HEAD request carry. A failure is ignored."""
+        """Notify one scheduler of a release through the headers of a HEAD request. Failures are ignored."""
         with contextlib.suppress(Unavailable):
             async with self._other_schedulers.ask(
                 port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)
@@ -195,7 +195,7 @@ class Copies:
             try:
                 with contextlib.suppress(Conflict):
                     return await self._download_from(port, name, used_utc, {RECEIVER_VERIFIES_HEADER: "1"})
-                # The bytes were damaged. This time the scheduler verifies its copy, and removes it if it is the cause.
+                # The download was corrupt. Retry with sender-side verification, which removes a corrupt replica.
                 return await self._download_from(port, name, used_utc, {})
             except NotFound as error:
                 if isinstance(error, FilesDeleted) and type(problem) is NotFound:
@@ -213,9 +213,10 @@ class Copies:
         await self._download_from(self._other_schedulers.leader(), name, None, headers)
 
     async def _download_from(self, port: FilesPort, name: str, used_utc: float | None, headers: dict[str, str]) -> None:
-        """Download an archive from one scheduler into our store.
+        """Download an archive from one scheduler into the local store.
 
-        Raises NotFound if that scheduler has no valid copy, Conflict for damaged bytes, and as `fill` does.
+        Raises NotFound if that scheduler has no valid replica, Conflict for corrupt data, and whatever `receive_upload`
+        raises.
         """
         async with self._other_schedulers.ask(port, "GET", name, headers=headers, timeout=_idle_timeout()) as response:
             if response.status == HTTPStatus.NOT_FOUND:
@@ -226,7 +227,7 @@ class Copies:
             if self._store.is_cleaned_copy(name, theirs_utc):
                 raise NotFound
             if self._store.is_expired(theirs_utc):
-                used_utc = theirs_utc  # Merely reading an old result does not make it safe.
+                used_utc = theirs_utc  # Reading an evictable result must not extend its retention.
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
             size = response.content_length or 0
             await self._evictor.count_worker_files(size)
@@ -240,7 +241,7 @@ class Copies:
             await self.fill(upload, response.content)
 
     async def _cancel_prefetches(self) -> None:
-        """Free the space that prefetches have reserved. One may be following the upload of a worker that has died."""
+        """Release the space reserved by prefetches. One may be following an upload from a dead worker."""
         prefetches = list(self._prefetches.values())
         for prefetch in prefetches:
             prefetch.cancel()
@@ -274,15 +275,15 @@ class Copies:
                     return response.ok
         return False
 
-    # -- All archives --------------------------------------------------------------------------------------------------
+    # -- Full sync -----------------------------------------------------------------------------------------------------
 
     async def listing(self) -> bytes:
-        """A line with the name and the time of last use for each archive."""
+        """Return one line per archive, with its name and last-use time."""
         archives = await asyncio.to_thread(self._store.all)
         return "".join(f"{name} {used_utc}\n" for name, used_utc, _ in archives).encode()
 
     async def keep_complete(self, report: Callable[[Comparison], object]) -> None:
-        """Compare with the other schedulers, and fetch what is missing here. Runs until cancelled."""
+        """Periodically compare with the other schedulers and fetch missing archives, until canceled."""
         while True:
             self.compare_now.clear()
             if pause_s := await self.complete(report):
@@ -292,7 +293,7 @@ class Copies:
     async def complete(self, report: Callable[[Comparison], object]) -> float:
         """Compare archives with all other schedulers, report the differences, and fetch what is missing here.
 
-        Returns the seconds until the next comparison: 0 if something was fetched, because the report is then outdated.
+        Returns the delay until the next sync, which is 0 if anything was fetched because the report is then stale.
         """
         cluster = self._other_schedulers.cluster
         lacking: dict[str, float] = {}
@@ -306,21 +307,20 @@ class Copies:
         report(Comparison(cluster, problems))
         pause_s = COMPARE_AGAIN_S if problems else COMPARE_S
         for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
-            # If this fails, the next comparison finds the archive again.
+            # On failure, the next sync retries.
             with contextlib.suppress(TaskdError, OSError):
                 await self.fetch(name, lacking[name])
                 pause_s = 0.0
         return pause_s
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
-        """Compare our archives with another scheduler's, and return the difference in words; empty if there is none.
+        """Compare local archives with another scheduler's, and describe the difference ("" if there is none).
 
-        Archives that only the other has are added to `lacking`, with their times of last use. We also adopt the
-        leader's times of last use, and renew our old archives that have not expired on the other scheduler.
+        Adds remote-only archives to `missing` with their last-use times. Also adopts the leader's last-use times, and
+        renews evictable archives that have not expired on the other scheduler.
         """
         in_transit = self._in_transit()
-        # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
-        # other scheduler.
+        # List local archives first. Otherwise one that arrives in between would appear to be missing remotely.
         ours = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
         in_transit |= self._in_transit()
         try:
@@ -347,23 +347,22 @@ class Copies:
         return ""
 
     def _adopt_times_of_use(self, ours: dict[str, float], leaders: dict[str, float]) -> None:
-        """Give the archives that both stores have the leader's time of last use."""
+        """Adopt the leader's last-use time for each archive that both stores have."""
         for name in ours.keys() & leaders.keys():
             if ours[name] != leaders[name]:
                 self._store.renew(name, leaders[name])
 
     def _in_transit(self) -> set[str]:
-        """The archives that this node is receiving, or sending to the standbys."""
-        # A copy that has just failed and asked for a comparison keeps its task here for one more turn of the loop.
+        """Return the archives that this node is receiving or sending to the standbys."""
+        # A replication task that just failed and requested a sync stays registered for one more loop iteration.
         sending = {name for name, copying in self._replication_tasks.items() if not copying.done()}
         return sending | {upload.path.name for upload in self._open_uploads}
 
     def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
-        """The names of the archives that have not expired."""
         return {name for name, used_utc in used_by_name.items() if not self._store.is_expired(used_utc)}
 
     async def _listing_of(self, port: FilesPort) -> dict[str, float]:
-        """Fetch the names of another scheduler's archives, with their times of last use. Raises Unavailable."""
+        """Fetch another scheduler's archive names and last-use times. Raises Unavailable."""
         listing: dict[str, float] = {}
         count_max = self._store.count_max
         async with self._other_schedulers.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
@@ -380,12 +379,12 @@ class Copies:
 
 
 def replica_headers(used_utc: float, sender: Sender) -> dict[str, str]:
-    """The headers from which another scheduler learns an archive's time of last use and its sender."""
+    """Return the headers that pass an archive's last-use time and sender to another scheduler."""
     return {USED_HEADER: str(used_utc), SENDER_HEADER: sender.text}
 
 
 async def _deletion_in(response: aiohttp.ClientResponse) -> FilesDeleted | None:
-    """The reason in an answer with the status 404, if it has one."""
+    """Return the FilesDeleted error in a 404 response, if it contains one."""
     answer = await response.json()
     return FilesDeleted(message_in(answer)) if answer["error"]["code"] == FilesDeleted.code else None
 
@@ -401,7 +400,7 @@ def _archive_count_text(count: int) -> str:
 async def _single_flight(
     running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
-    """Run `work` once for all concurrent callers with the same name. It continues if they are cancelled."""
+    """Run `operation` once for all concurrent callers with the same name. It continues if they are canceled."""
     return await asyncio.shield(_start_once(running, name, work))
 
 
@@ -411,7 +410,7 @@ def _start_once(
     def on_done(task: asyncio.Task[_Result]) -> None:
         del running[name]
         if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs the error if all callers have gone.
+            task.exception()  # Retrieve it, or asyncio logs the error when all callers are gone.
 
     if name not in running:
         running[name] = asyncio.create_task(work())

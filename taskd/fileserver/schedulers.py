@@ -1,4 +1,4 @@
-"""The other schedulers, as the file process sees them: who leads, and requests to their file ports."""
+"""The file server's view of the other schedulers: which one leads, and how to send requests to their file ports."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from yarl import URL
 from taskd.errors import NoLeader, Refused, Unavailable
 from taskd.transport.keyring import KeyRing, server_name
 
-CONNECT_S = 10.0  # Long, because the other scheduler's file process may have to start first.
-CALLS_MAX = 200  # Connections to one scheduler.
+CONNECT_S = 10.0  # Generous, because the other scheduler's file server may have to start first.
+CALLS_MAX = 200  # per scheduler
 PART_BYTES = 1 << 20
 
 
 class FilesPort(Struct, frozen=True):
-    """The file port of another scheduler, and the cluster key that it accepts."""
+    """Another scheduler's file port, and the cluster key that it accepts."""
 
     node_id: int
     name: str
     host: str
     port: int
     fingerprint: str
-    # New at each start of that scheduler, so that even a quick restart changes the Cluster.
+    # Changes each time that scheduler starts, so even a quick restart changes the Cluster.
     boot: int
 
     def error(self, problem: str) -> Unavailable:
-        """An error that this other scheduler has caused, or the network on the way to it."""
+        """Build an error attributed to this scheduler or the network path to it."""
         return Unavailable(problem, details={"node": self.name})
 
 
@@ -44,7 +44,7 @@ class Cluster(Struct, frozen=True, tag=True):
 
 
 class OtherSchedulers:
-    """Keeps one HTTP session for each of the other schedulers."""
+    """Maintains one HTTP session per remote scheduler."""
 
     def __init__(self, own_id: int, ring: KeyRing) -> None:
         self.cluster = Cluster(None, ())
@@ -55,11 +55,11 @@ class OtherSchedulers:
 
     @property
     def is_led_from_here(self) -> bool:
-        """Whether this node leads."""
+        """Whether this node is the leader."""
         return self.cluster.leader == self._own_id
 
     def leader(self) -> FilesPort:
-        """The leader, if that is another node. Raises NoLeader."""
+        """Return the leader's file port. Raises NoLeader unless the leader is another connected node."""
         for port in self.cluster.schedulers:
             if port.node_id == self.cluster.leader:
                 return port
@@ -85,21 +85,21 @@ class OtherSchedulers:
         return transport
 
     async def change(self, cluster: Cluster) -> None:
-        """Apply a new view of the cluster. Transfers with a scheduler that is gone fail now, not when TCP gives up."""
+        """Apply a new cluster view. Transfers with departed schedulers fail now rather than after a TCP timeout."""
         self.cluster = cluster
         for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
             session = self._sessions.pop(lost)
             for response in [
                 response for response, its_session in self._open_responses.items() if its_session is session
             ]:
-                response.close()  # Closing the session does not wake a reader that waits for more of the body.
+                response.close()  # Closing the session does not wake a reader that is waiting for more of the body.
             await session.close()
 
     @contextlib.asynccontextmanager
     async def ask(
         self, port: FilesPort, method: str, name: str, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request to another scheduler. Raises Unavailable, also if the transfer breaks off."""
+        """Send a request to another scheduler. Raises Unavailable, including if the transfer is interrupted."""
         problem = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
         if port not in self.cluster.schedulers:
             raise port.error(f"{problem}: it is gone")
@@ -126,14 +126,14 @@ class OtherSchedulers:
                     del self._open_responses[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
             raise port.error(f"{problem}: {_reason(error)}") from error
-        except (AssertionError, RuntimeError) as error:  # aiohttp raises these errors if its session was closed.
+        except (AssertionError, RuntimeError) as error:  # aiohttp raises these if its session was closed.
             if not session.closed:
                 raise
             raise port.error(f"{problem}: it is gone") from error
 
 
 def _reason(error: BaseException) -> str:
-    """Why a connection has failed, for users. aiohttp's own text repeats the address, and prints its TLS context."""
+    """Describe a connection error for users. aiohttp's message repeats the address and includes the TLS context."""
     if isinstance(error, aiohttp.ClientConnectorError):
         error = error.__cause__ or error
     if isinstance(error, ConnectionError) and error.errno:

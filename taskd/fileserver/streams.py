@@ -1,7 +1,7 @@
-"""Joins the two ends of a stream, a client and a shim, and copies between them (stream_frames.py).
+"""Splices the two ends of a stream, a client and a shim, and relays data between them (see stream_frames.py).
 
-The leader's file process joins the ends. The file process of another node only passes its end on to the leader. The
-name of a stream is a random secret, which the leader has given to the client and to the worker of the attempt.
+The leader's file server joins the ends; other nodes' file servers just forward their end to the leader. A stream's name
+is a random secret that the leader gave to the client and to the attempt's worker.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from taskd.util.ipc.stream_frames import SWITCHED, Side, request_head
 
 JOIN_TIMEOUT_S = 10.0
 CHECK_S = 0.25
-# A machine that is gone is noticed after about a minute. A peer that only stops reading is not disconnected.
+# Detects a dead machine after about a minute. A peer that merely stops reading is not disconnected.
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3, socket.TCP_USER_TIMEOUT: 0}
 _PATH = re.compile(r"([0-9a-f]{32})/(client|task)")
 
 
 class SplicedEnd(asyncio.Protocol):
-    """Writes what it reads to another connection, and stops reading while that connection is behind."""
+    """Forwards incoming data to another connection, pausing reads when that connection applies backpressure."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self.transport = transport
@@ -44,13 +44,13 @@ class SplicedEnd(asyncio.Protocol):
         other.other = self
 
     def abort(self) -> None:
-        """Close at once. A TLS transport that is closed already would raise AttributeError."""
+        """Close immediately, unless already closed: aborting a closed TLS transport raises AttributeError."""
         if not self.closed.is_set():
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
         if self.other is None:
-            self.transport.abort()  # A peer must not send before it is told that the ends are joined.
+            self.transport.abort()  # Sending before the ends are joined is a protocol violation.
         elif not self.other.transport.is_closing():
             self.other.transport.write(data)
 
@@ -67,12 +67,12 @@ class SplicedEnd(asyncio.Protocol):
         if self.other is not None and exc is not None:
             self.other.abort()
         elif self.other is not None and not self.other.transport.is_closing():
-            self.other.transport.close()  # It first sends what it still has.
+            self.other.transport.close()  # Flushes buffered data first.
         self._previous_protocol.connection_lost(exc)
 
 
 class _UnpairedEnd(NamedTuple):
-    """The end of a stream that has arrived first, and waits for the other end."""
+    """The first end of a stream to arrive, waiting for the other."""
 
     side: str
     transport: asyncio.Transport
@@ -80,7 +80,7 @@ class _UnpairedEnd(NamedTuple):
 
 
 class StreamRelay:
-    """The streams of one file process."""
+    """Relays all streams of one file server."""
 
     def __init__(self, others: OtherSchedulers) -> None:
         self._other_schedulers = others
@@ -89,9 +89,9 @@ class StreamRelay:
     async def serve(
         self, path: str, transport: asyncio.Transport, *, is_local: bool, is_allowed: Callable[[], bool]
     ) -> None:
-        """Serve one end until its connection closes, or is no longer allowed. `path` is NAME/SIDE.
+        """Serve one end until its connection closes or is no longer allowed. `path` is NAME/SIDE.
 
-        Raises TaskdError only while nothing was written.
+        TaskdError is raised only before anything has been written.
         """
         found = _PATH.fullmatch(path)
         if found is None:
@@ -104,7 +104,7 @@ class StreamRelay:
             end = await self._splice_to_leader(leader, request_head(found[1], cast(Side, found[2])), transport)
         else:
             raise NoLeader
-        # A stream outlives a change of leaders, as long as the scheduler that has joined it is there.
+        # A stream survives a leader change as long as the scheduler that joined it stays connected.
         while not end.closed.is_set():
             if not is_allowed() or (leader is not None and not self._other_schedulers.is_connected(leader.node_id)):
                 assert end.other is not None
@@ -114,9 +114,9 @@ class StreamRelay:
                 await asyncio.wait_for(end.closed.wait(), CHECK_S)
 
     async def _splice_to_leader(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
-        """Join a local end to a new connection to the leader, and send `request` there.
+        """Splice a local end to a new connection to the leader, and send `request` on it.
 
-        The leader's answer is not parsed here: it passes through like all later bytes.
+        The leader's response is not parsed here; it is relayed like all later bytes.
         """
         outgoing = await self._other_schedulers.connect(leader)
         if transport.is_closing():
@@ -128,7 +128,7 @@ class StreamRelay:
         return end
 
     async def _join_ends(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
-        """On the leader: join this end of a stream to the other end, or wait for that if this one is first."""
+        """On the leader, join this end of a stream to the other end, waiting for it if necessary."""
         if name not in self._unpaired_ends:
             return await self._wait_for_other(name, side, transport)
         other_side, other_transport, joined = self._unpaired_ends[name]

@@ -1,7 +1,7 @@
-"""The record of the archives that a scheduler has deleted although tasks may still name them.
+"""Records archives that a scheduler deleted even though tasks may still reference them.
 
-A tombstone is the empty file REASON/NAME, whose modification time is the time of the deletion. It explains to users why
-an archive is missing, and it keeps the scheduler from fetching the archive from another one.
+A tombstone is an empty file REASON/NAME whose mtime is the deletion time. It lets taskd explain why an archive is
+missing, and prevents the scheduler from refetching it from another.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import get_args
 
 from taskd.core.tasks.archives import Deletion, DeletionReason
 
-TOMBSTONES_MAX = 100_000  # The newest ones for each reason.
+TOMBSTONES_MAX = 100_000  # per reason; the newest are kept
 _REASONS: tuple[DeletionReason, ...] = get_args(DeletionReason)
 
 
 class Tombstones:
-    """The tombstones of the file store in `directory`. Methods block, and raise OSError."""
+    """The tombstones of the file store in `directory`. Methods block and may raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -30,14 +30,14 @@ class Tombstones:
         return None
 
     def cleaned_utc(self, name: str) -> float | None:
-        """When `taskd clean` has deleted an archive, if it has."""
+        """Return the time at which `taskd clean` deleted an archive, or None."""
         deletion = self.get(name)
         return deletion.at_utc if deletion is not None and deletion.reason == "cleaned" else None
 
     def add(self, name: str, deletion: Deletion) -> None:
-        """Record the deletion of an archive, in place of any earlier record.
+        """Record an archive's deletion, replacing any earlier record.
 
-        Never raises: a disk that is too full for a tombstone must not stop the deletions that make room.
+        Never raises: a disk too full for a tombstone must not block the deletions that free space.
         """
         path = self._directory / deletion.reason / name
         with contextlib.suppress(OSError):
@@ -52,7 +52,7 @@ class Tombstones:
             (self._directory / reason / name).unlink(missing_ok=True)
 
     def times(self, reason: DeletionReason) -> dict[str, float]:
-        """The times of the deletions for one reason, by the name of the archive."""
+        """Return the deletion times for one reason, keyed by archive name."""
         times = {}
         for path in (self._directory / reason).glob("*"):
             with contextlib.suppress(FileNotFoundError):

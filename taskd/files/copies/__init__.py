@@ -1,1 +1,1 @@
-"""Copies of the directory of a task with `resume`: their format, and how they are made and restored."""
+"""Snapshots of a `resume` task's directory: their format, creation and restoration."""

@@ -1,7 +1,8 @@
-"""Guesses at which moments a program is not saving. The guess only chooses when to copy or to stop the program.
+"""Heuristic for when a program is not saving a checkpoint. It only affects when to snapshot or stop the program.
 
-The activity of a directory counts the files that are open for writing, or have just changed. A log or a database adds
-to it all the time, and a save only now and then. So a moment is quiet if its activity is low for this program.
+A directory's activity score counts the files that are open for writing or recently changed. Logs and databases
+contribute constantly and saves only occasionally, so a time is quiet if its score is low relative to the program's
+history.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from collections.abc import Collection
 
 from taskd.files.copies.tree import walk
 
-# A file counts once for each of these times within which it has changed. The longest bridges the gap between two files
-# of one save, and the shortest finds the gaps of a program that saves each second.
+# A file scores one point for each of these windows in which it changed. The longest bridges the gap between two files
+# of one save; the shortest finds the gaps in a program that saves every second.
 RECENT_NS = (50_000_000, 500_000_000, 3_000_000_000)
-OPEN_WEIGHT = 2 * len(RECENT_NS)  # An open file outweighs logs that are written now and then.
+OPEN_WEIGHT = 2 * len(RECENT_NS)  # An open file outweighs logs that are written occasionally.
 HISTORY_S = 600.0
-QUIET_PART = 0.25  # At first, only this part of all moments is quiet enough.
+QUIET_PART = 0.25  # Initially, only this fraction of samples counts as quiet.
 
 
 def activity_of(top: str, written: Collection[int]) -> int:
-    """The activity of a directory now. `written` are the inodes that are open for writing. Raises OSError."""
+    """Return a directory's current activity score. `open_inodes` are open for writing. Raises OSError."""
     activity = 0
     now_ns = time.time_ns()
     for _, status in walk(os.fsencode(top)):
@@ -34,7 +35,7 @@ def activity_of(top: str, written: Collection[int]) -> int:
 
 
 class ActivityHistory:
-    """The activity of one directory in the last minutes."""
+    """Recent activity samples for one directory."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque()
@@ -46,10 +47,10 @@ class ActivityHistory:
             self._samples.popleft()
 
     def is_quiet(self, activity: int, waited_part: float) -> bool:
-        """Whether this activity is low enough, compared with the recent samples, to copy or stop the program now.
+        """Whether `activity` is low enough, relative to recent samples, to snapshot or stop the program now.
 
-        `waited_part` is the fraction of the longest wait that has passed. At 0, the activity must be in the lowest
-        QUIET_PART of the samples. The threshold then rises, and at 1 any activity is accepted.
+        `waited_fraction` is how much of the maximum wait has elapsed. At 0, the activity must be within the lowest
+        QUIET_QUANTILE of the samples. The threshold then rises until, at 1, any activity is accepted.
         """
         if waited_part >= 1:
             return True

@@ -1,11 +1,11 @@
-"""Makes copies of a directory, each of one instant, while its program runs.
+"""Takes point-in-time snapshots of a directory while its program runs.
 
-This is the pre-copy method by which virtual machines are migrated (Clark et al., NSDI 2005). `read_ahead` reads what
-has changed while the program runs. `capture` needs the program paused, and reads only what may have changed since.
-`store` sends the result when the program runs again.
+This is the pre-copy method used for live migration of virtual machines (Clark et al., NSDI 2005). `read_ahead` reads
+changed files while the program runs. `capture` requires the program to be paused and reads only what may have changed
+since. `store` uploads the result after the program continues.
 
-The *spool* is a local file that holds the chunks that were read until they are uploaded. A file's timestamps are
-*reliable* if any later write is certain to change them, so that the file need not be read again while they stay equal.
+The spool is a local file that buffers chunks until they are uploaded. A file's timestamps are *reliable* if any later
+write is certain to change them, so the file need not be reread while they stay the same.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from taskd.protocol.messages import PACKS_MAX
 from taskd.util.system import mounts
 
 NODES_MAX = 1_000_000
-FILE_BYTES_MAX = 1 << 40  # A sparse file can have petabytes, and its holes take room in the index too.
-# For all files together, because the index is in the shim's memory, outside the task's limit. This allows for a few
-# LMDB databases, which are commonly sparse files of 1 TiB.
+FILE_BYTES_MAX = 1 << 40  # A sparse file can be petabytes long, and its holes take up space in the index.
+# Total over all files, because the index lives in the shim's memory, outside the task's limit. This allows for a few
+# LMDB databases, which are commonly 1 TiB sparse files.
 HOLE_BYTES_MAX = 4 << 40
-TICK_NS = 20_000_000  # Two changes within this time can give a file the same times.
-COARSE_TICK_NS = 2 * NS_PER_S  # The same, on a file system without fractions of seconds.
-# Here, a program can map a file, change it and unmap it without a trace in its times.
+TICK_NS = 20_000_000  # Two changes within this interval can produce the same timestamps.
+COARSE_TICK_NS = 2 * NS_PER_S  # The same, for file systems without subsecond timestamps.
+# On these, a program can modify a file through mmap without updating its timestamps.
 _FILE_SYSTEMS_IN_MEMORY = ("tmpfs", "ramfs")
 
 # Returns the inodes of the files that the program has open or mapped for writing.
@@ -47,7 +47,7 @@ FindWritten = Callable[[], Collection[int]]
 
 
 class StoredCopy(NamedTuple):
-    """The archives of a complete copy."""
+    """The archives that make up a complete snapshot."""
 
     index_name: str
     packs: tuple[str, ...]
@@ -55,12 +55,12 @@ class StoredCopy(NamedTuple):
 
 
 class DirectoryCapture:
-    """The copies of one attempt. Methods raise OSError, TaskdError, and what `on_bytes` raises.
+    """Takes the snapshots of one attempt. Methods raise OSError, TaskdError, and whatever `on_bytes` raises.
 
     Args:
-        index: What is known of the directory. This object keeps it up to date.
-        installed: The files that each attempt gets again, and that are left out while they have these states.
-        on_bytes: Called often, with the number of bytes that were read since the last call.
+        index: The known state of the directory, which this object keeps up to date.
+        installed: Files that are reinstalled for every attempt. They are excluded while they match these states.
+        on_bytes: Called frequently with the number of bytes read since the last call.
     """
 
     def __init__(
@@ -84,10 +84,10 @@ class DirectoryCapture:
     def read_ahead(self, store: CopyStore) -> None:
         """Read the changed files while the program still runs, so that the pause for `capture` is short.
 
-        If the spool becomes full, its chunks are uploaded to `store` early.
+        If the spool fills up, its chunks are uploaded to `store` early.
         """
         nodes = self._index.nodes
-        # A writer that is missing from this list opens its file later, and so gives it a later time.
+        # A writer that is not in this list opens its file later, and so gives it a later timestamp.
         listed_ns = time.time_ns()
         written = self._find_written()
         for name, status in self._walk():
@@ -95,17 +95,17 @@ class DirectoryCapture:
             if not stat.S_ISREG(status.st_mode) or self._is_current(known, status):
                 continue
             is_reliable = status.st_ino not in written and self._would_show_change(status, listed_ns)
-            with contextlib.suppress(OSError):  # The program has changed the file. `capture` meets any other error.
+            with contextlib.suppress(OSError):  # The program changed the file. Any other error will recur in `capture`.
                 if is_reliable or known is None or not self._chunks.has_all(known.packed_digests()):
                     nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=store)
-                else:  # `capture` has to read all of it anyway, but need not also write what was appended.
+                else:  # `capture` must reread the whole file anyway, but need not also spool the appended data.
                     self._spool_file(name, status.st_size, store, start=known.size - known.size % CHUNK_BYTES)
 
     def capture(self, overflow: CopyStore | None = None) -> None:
-        """Bring the index to the present state. No process may change the directory meanwhile.
+        """Update the index to the directory's current state. No process may modify the directory meanwhile.
 
         Args:
-            overflow: Where the chunks go if the spool becomes full. Without it, no network is used.
+            overflow: Receives chunks if the spool fills up. If None, the network is not used.
         """
         before = self._index.nodes
         nodes: dict[bytes, TreeNode] = {}
@@ -127,12 +127,12 @@ class DirectoryCapture:
         self._index.nodes = nodes
 
     def require_unchanged(self) -> None:
-        """Raise TaskdError if anything has changed since `capture` has seen it."""
+        """Raise TaskdError if the directory has changed since the last `capture`."""
         if sum(hash((name, state_of(status))) for name, status in self._walk()) != self._checksum:
             raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")
 
     def store(self, store: CopyStore) -> StoredCopy:
-        """Upload the new chunks and the index of the last `capture`, which completes the copy."""
+        """Complete the snapshot by uploading the new chunks and the index from the last `capture`."""
         chunks = self._chunks
         self.forget_unused(store)
         chunks.store_spool(store)
@@ -147,12 +147,12 @@ class DirectoryCapture:
         return StoredCopy(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))
 
     def forget_unused(self, store: CopyStore) -> None:
-        """Give up the chunks that no file has any more."""
+        """Release the chunks that no file references anymore."""
         self._chunks.keep_only({digest for node in self._index.nodes.values() for digest in node.packed_digests()})
         self._chunks.release_unused(store)
 
     def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
-        """Yield the name and status of everything that belongs in a copy, which excludes unchanged installed files."""
+        """Yield the name and stat result of each entry to snapshot, skipping unmodified installed files."""
         hole_bytes = 0
         for count, (name, status) in enumerate(walk(self._top)):
             if count >= NODES_MAX:
@@ -166,15 +166,15 @@ class DirectoryCapture:
                 yield name, status
 
     def _is_current(self, known: TreeNode | None, status: os.stat_result) -> bool:
-        """Whether a file need not be read again: it is unchanged since `known`, and all its chunks are still kept."""
+        """Whether a file can be skipped: it is unchanged since `previous`, and all its chunks are still stored."""
         if known is None or not self._has_reliable_times:
             return False
         return known.has_status(status) and self._chunks.has_all(known.packed_digests())
 
     def _would_show_change(self, status: os.stat_result, moment_ns: int) -> bool:
-        """Whether any write after `moment_ns` is certain to change the file's ctime.
+        """Whether any write after `reference_ns` is certain to change the file's ctime.
 
-        That is not so if the last write was within the same tick of the clock. Git calls such files "racily clean".
+        It is not if the last write fell within the same clock tick. Git calls such files "racily clean".
         """
         tick_ns = TICK_NS if status.st_ctime_ns % NS_PER_S else COARSE_TICK_NS
         return self._has_reliable_times and status.st_ctime_ns < moment_ns - tick_ns
@@ -182,9 +182,9 @@ class DirectoryCapture:
     def _read_node(
         self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: CopyStore | None
     ) -> TreeNode:
-        """Read a file and return its index node. Its chunks are spooled unless it is still as the user sent it.
+        """Read a file and return its index node. Its chunks are spooled unless it is an unmodified sent file.
 
-        If its timestamps are not reliable, the node gets `changed_ns=0`, which makes the next pass read the file again.
+        If its timestamps are unreliable, the node gets `changed_ns=0`, which makes the next pass reread the file.
         """
         path = self._path_of(name)
         sent = self._index.history.sent.get(name)
@@ -196,14 +196,14 @@ class DirectoryCapture:
             node = TreeNode.of(status, sent.content, is_sent=True)
         else:
             node = TreeNode.of(status, self._spool_file(name, status.st_size, overflow))
-        # If a directory was renamed, this name may have led to another file.
+        # If a directory was renamed, this name may have resolved to a different file.
         is_same_file = node.has_status(os.lstat(path))
         return node if is_reliable and is_same_file else replace(node, changed_ns=0)
 
     def _spool_file(self, name: bytes, size: int, overflow: CopyStore | None, start: int = 0) -> bytes:
-        """Add a file's chunks from the offset `start` to the spool, and return their concatenated digests.
+        """Spool a file's chunks from offset `start`, and return their concatenated digests.
 
-        A full spool is emptied by uploading it to `overflow`. Raises SpoolFull if that is not possible.
+        A full spool is flushed to `overflow`. Raises SpoolFull if that is not possible.
         """
         if size > FILE_BYTES_MAX:
             raise TaskdError(f"{os.fsdecode(os.path.basename(name))!r} is larger than 1 TiB")
@@ -228,7 +228,7 @@ class DirectoryCapture:
     def largest_part(self) -> tuple[str, int]:
         """Return the name and size in bytes of the largest top-level file or directory that the task has written.
 
-        The user is shown this when a copy cannot be made.
+        This is shown to the user when a snapshot fails.
         """
         sizes = Counter[bytes]({b".": 0})
         with contextlib.suppress(OSError):
@@ -242,8 +242,8 @@ class DirectoryCapture:
 
 
 def _looks_as_sent(sent: SentFile, status: os.stat_result) -> bool:
-    """Whether a file's type and time suggest that it is still the sent file, so that comparing contents is worthwhile.
+    """Whether a file's type and mtime match the sent file, so that comparing contents is worthwhile.
 
-    A file to which the task has added a hard link does not count as sent.
+    A file that the task has hard-linked does not count as sent.
     """
     return stat.S_ISREG(sent.mode) and sent.has_time_of(status) and status.st_nlink == 1

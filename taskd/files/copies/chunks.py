@@ -1,7 +1,7 @@
-"""The chunks of one attempt's copies: first in a spool on the worker's disk, then in packs in the file store.
+"""Tracks the chunks of an attempt's snapshots as they move from a local spool to packs in the file store.
 
-A *chunk* is a piece of a file, named by its digest. The *spool* is one local file that collects new chunks. A *pack* is
-a series of chunks that is uploaded as one archive.
+A chunk is a piece of a file, identified by its digest. The spool is a single local file that buffers new chunks. A pack
+is a sequence of chunks uploaded as one archive.
 """
 
 from __future__ import annotations
@@ -18,56 +18,56 @@ from taskd.files.copies.index import CHUNK_BYTES, ChunkPlace, Pack
 from taskd.files.writing import write_content
 from taskd.util.formats.sizes import format_size
 
-SPOOL = "spool"  # a file in the directory of the shim
-FREE_PER_SPOOLED = 3  # The spool grows only while the disk has this many times its size free.
-FREE_PER_SPOOLED_MIN = 2  # Below this, the spool is given up, because tasks need the room.
+SPOOL = "spool"  # file name in the shim's directory
+FREE_PER_SPOOLED = 3  # The spool may grow only while the free disk space is this many times its size.
+FREE_PER_SPOOLED_MIN = 2  # Below this ratio the spool is discarded, because tasks need the space.
 PACKS_MERGED_ABOVE = 16
-OWN_PACKS_MAX = 6  # Of the files that are sent together, this many of the largest get a pack each.
+OWN_PACKS_MAX = 6  # In each upload, this many of the largest files get a dedicated pack.
 OWN_PACK_BYTES_MIN = 16 << 20
-# Chunks that will probably become useless at the same time share a pack. A large file is a group under its own name.
+# Chunks that are likely to become obsolete together share a pack. A large file forms its own group, keyed by name.
 NEW_FILES = b"/new"
 OLD_FILES = b"/old"
 
 
 class CopyStore(Protocol):
-    """The file store, for the archives of one copy. Methods raise OSError and TaskdError."""
+    """The file store operations needed for one snapshot. Methods raise OSError and TaskdError."""
 
     def check_room(self, size_bytes: int) -> None:
-        """Raise unless this many bytes fit."""
+        """Raise an error unless `size_bytes` fit in the store."""
 
     def put(self, size_bytes: int, write: WriteArchive) -> str:
-        """Store what `write` writes each time that it is called, and return its name."""
+        """Store the output of `write`, which may be called more than once, and return the archive name."""
 
     def has(self, name: str) -> bool:
         """Whether an archive is still stored."""
 
     def release(self, name: str) -> None:
-        """Let the store delete an archive that was uploaded, but that no copy refers to."""
+        """Let the store delete an uploaded archive that no snapshot references."""
 
 
 class SpoolFull(TaskdError):
-    """The worker's disk has no room for more chunks."""
+    """The worker's disk has no space for more chunks."""
 
 
 class ChunkSet:
-    """Tracks which chunks are spooled or in packs, so that each is sent once. Methods raise OSError and TaskdError.
+    """Tracks which chunks are spooled or packed, so that each is uploaded once. Methods raise OSError, TaskdError.
 
     Args:
-        directory: The directory of the shim.
-        packs: Those of the copy from which the attempt has started.
+        directory: The shim's directory.
+        packs: The packs of the snapshot that the attempt resumed from.
     """
 
     def __init__(self, directory: str, packs: dict[str, Pack]) -> None:
         self.packs = packs
         self._directory = directory
         self._path = f"{directory}/{SPOOL}"
-        self._unreferenced_packs: set[str] = set()  # the packs that were stored since the last complete copy
-        self._known_digests: set[bytes] = set()  # the digests of all chunks in `packs` and in the spool
-        self._digests_to_repack: set[bytes] = set()  # the digests of the chunks whose pack was given up
+        self._unreferenced_packs: set[str] = set()  # packs stored since the last complete snapshot
+        self._known_digests: set[bytes] = set()  # all chunks in `packs` and in the spool
+        self._digests_to_repack: set[bytes] = set()  # chunks whose pack was discarded
         self._spooled_chunks: defaultdict[bytes, dict[bytes, ChunkPlace]] = defaultdict(dict)  # by group and digest
         self._spool: int | None = None
         self._spool_bytes = 0
-        self._allowed_bytes = 0  # up to this size, the spool can grow without another look at the disk
+        self._allowed_bytes = 0  # the spool can grow to this size without rechecking the disk
         self._rebuild_known()
 
     def has_all(self, digests: Iterable[bytes]) -> bool:
@@ -80,13 +80,13 @@ class ChunkSet:
     # -- The spool -----------------------------------------------------------------------------------------------------
 
     def add(self, digest: bytes, data: bytes, name: bytes, file_bytes: int) -> None:
-        """Keep a chunk of the file with this name and size, unless it is known. Raises SpoolFull."""
+        """Spool a chunk of the file with this name and size, unless it is a duplicate. Raises SpoolFull."""
         if digest in self._known_digests:
             return
         self._require_room(self._spool_bytes + len(data))
         if self._spool is None:
             self._spool = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
-        os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A write that has failed may have left bytes.
+        os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A failed write may have left trailing bytes.
         write_content(self._spool, [data], on_bytes=lambda _: None)
         group = name if file_bytes >= OWN_PACK_BYTES_MIN else NEW_FILES
         self._spooled_chunks[OLD_FILES if digest in self._digests_to_repack else group][digest] = ChunkPlace(
@@ -110,11 +110,11 @@ class ChunkSet:
 
     @property
     def is_disk_too_full(self) -> bool:
-        """Whether the disk has become too full for the spool. Any thread may ask."""
+        """Whether the disk has become too full for the spool. Thread-safe."""
         return self._spool_bytes > 0 and self._free_bytes() < FREE_PER_SPOOLED_MIN * self._spool_bytes
 
     def drop_spool(self) -> None:
-        """Forget the chunks that are not stored, and free their room. Raises nothing."""
+        """Discard the spooled chunks and free their disk space. Never raises."""
         if self._spool is not None:
             os.close(self._spool)
             with contextlib.suppress(OSError):
@@ -128,10 +128,11 @@ class ChunkSet:
     # -- Packs ---------------------------------------------------------------------------------------------------------
 
     def store_spool(self, store: CopyStore, *, in_groups: bool = True) -> None:
-        """Move all chunks of the spool into new packs.
+        """Move all spooled chunks into new packs.
 
-        With `in_groups`, the largest files get a pack each, and so do the chunks of discarded packs together. Chunks
-        that become obsolete at the same time then share a pack. All other chunks go into one common pack.
+        With `in_groups`, each of the largest files gets a dedicated pack and the chunks of discarded packs share
+        another, so that chunks that become obsolete together are packed together. All other chunks go into one common
+        pack.
         """
         sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled_chunks.items()}
         if any(sizes.values()):
@@ -145,8 +146,8 @@ class ChunkSet:
         self.drop_spool()
 
     def _store_pack(self, chunks: dict[bytes, ChunkPlace], store: CopyStore) -> None:
-        """Upload these spooled chunks as one new pack, and record where each chunk lies in it."""
-        # The salt gives each pack a unique name, so a pack that no task refers to any more is never needed again.
+        """Upload these spooled chunks as one new pack, and record each chunk's location in it."""
+        # The salt makes each pack's name unique, so a pack that is no longer referenced is never needed again.
         salt = os.urandom(16)
 
         def write(file: Sink) -> None:
@@ -164,7 +165,7 @@ class ChunkSet:
         self._unreferenced_packs.add(name)
 
     def keep_only(self, needed: Collection[bytes]) -> None:
-        """Forget the chunks whose digests are not in `needed`, and the packs that this leaves empty."""
+        """Drop the chunks whose digests are not in `needed`, and any packs that become empty."""
         for chunks in (*self._spooled_chunks.values(), *(pack.chunks for pack in self.packs.values())):
             for digest in [digest for digest in chunks if digest not in needed]:
                 del chunks[digest]
@@ -172,9 +173,9 @@ class ChunkSet:
         self._rebuild_known()
 
     def review_packs(self, store: CopyStore) -> None:
-        """Discard the packs that the store has lost, and those that `packs_to_merge` selects.
+        """Discard the packs that the store has lost and those that `packs_to_merge` selects.
 
-        The next copy reads their chunks from the directory again, and puts them into a new pack.
+        The next snapshot rereads their chunks from the directory and puts them in a new pack.
         """
         lost = {name for name in self.packs if not store.has(name)}
         for name in lost | packs_to_merge(self.packs):
@@ -182,22 +183,22 @@ class ChunkSet:
         self._rebuild_known()
 
     def release_unused(self, store: CopyStore) -> None:
-        """Release the packs that were uploaded since the last complete copy, but are no longer needed."""
+        """Release packs that were uploaded since the last complete snapshot but are no longer needed."""
         for name in self._unreferenced_packs - self.packs.keys():
             store.release(name)
             self._unreferenced_packs.remove(name)
 
     def on_copy_complete(self) -> None:
-        """Note that a stored index now refers to all current packs, so `release_unused` must leave them alone."""
+        """Record that a stored index now references all current packs, so `release_unused` must not release them."""
         self._unreferenced_packs.clear()
         self._digests_to_repack.clear()
 
 
 def packs_to_merge(packs: dict[str, Pack]) -> set[str]:
-    """The packs that are mostly unused, and the smallest ones if there are too many.
+    """Select the packs that are mostly unused, plus the smallest ones if there are too many.
 
-    As in `git repack --geometric`, a pack is merged once the smaller ones have its size together. So each byte is sent
-    only a few times, however long a task runs.
+    As in `git repack --geometric`, a pack is merged once the smaller packs add up to its size. Each byte is therefore
+    uploaded only a few times, however long the task runs.
     """
     used = {name: pack.used_bytes for name, pack in packs.items()}
     wasteful = {name for name, pack in packs.items() if pack.size - used[name] > max(used[name], CHUNK_BYTES // 32)}

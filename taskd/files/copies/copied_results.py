@@ -1,6 +1,6 @@
-"""Makes an archive of results from a copy, for a task that could not return its files.
+"""Builds a result archive from a snapshot, for a task that could not return its files.
 
-A worker has made the copy, so nothing in it is trusted. Clients run this too, also on Windows.
+The snapshot comes from a worker and is untrusted. This also runs in clients, including on Windows.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from taskd.files.patterns import matches
 from taskd.files.results import ResultSearch, SentTree, result_name, state_of
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
-LINKS_MAX = 40  # On the way to one file, as in Linux.
-# Bounds for the search, because a few links to directories can make billions of paths.
+LINKS_MAX = 40  # per path resolution, as in Linux
+# Limits for the search, because a few directory symlinks can produce billions of paths.
 LOOKS_MIN = 100_000
 LOOKS_PER_NODE = 20
 
 
 class CopiedResults:
-    """The files in a copy that match some patterns, and the means to write them as a tar archive.
+    """Selects the files in a snapshot that match some patterns, and writes them as a tar archive.
 
-    Call `begin`, and then `fill` for each of `packs`. Methods raise OSError and TaskdError.
+    Call `write_skeleton`, then `fill` for each of `packs`. Methods raise OSError and TaskdError.
 
     Args:
-        index_file: The index of the copy.
-        start: The directory in which the command has started, relative to its private directory.
-        patterns: They start at `start`.
+        index_file: The snapshot's index.
+        start: The command's working directory, relative to its scratch directory.
+        patterns: Patterns of files to include, relative to `start`.
         excluded: Patterns of files to leave out.
     """
 
@@ -45,31 +45,31 @@ class CopiedResults:
         self.warnings: list[str] = []
         self._index = decode_index(index_file.read(INDEX_BYTES_MAX))
         self._tree = _CopiedTree(self._index)
-        # Each chunk comes with its offset in the archive.
+        # Each chunk is paired with its offset in the archive.
         self._chunks_by_pack: defaultdict[str, list[tuple[int, ChunkPlace]]] = defaultdict(list)
         start = posixpath.normpath(f"{WORK}/{start}")
         search = ResultSearch("", start, patterns, self._tree.sent(), self._warn, tree=self._tree)
         search.run()
         wanted = (member for member in search.members() if not matches(result_name(member.name), excluded))
-        # A link can lead to a sent file, whose content is in no pack.
+        # A symlink can point to a sent file, whose content is not in any pack.
         self.members = [member for member in wanted if not (member.is_file and self._tree.nodes[member.path].is_sent)]
 
     def _warn(self, text: str) -> None:
-        """Record a warning, without the prefix WORK in the quoted file name, because users do not see that prefix."""
+        """Record a warning, stripping the internal WORK prefix from the quoted file name."""
         self.warnings.append(text.replace(f"'{WORK}/", "'", 1))
 
     @property
     def size_bytes(self) -> int:
-        """The size of all files together."""
+        """The total size of all files."""
         return sum(member.size for member in self.members)
 
     @property
     def packs(self) -> dict[str, int]:
-        """After `begin`: the size of each pack that is needed, by its name in the file store."""
+        """The size of each required pack, by archive name. Valid after `write_skeleton`."""
         return {name: self._index.packs[name].size for name in self._chunks_by_pack}
 
     def begin(self, archive: BinaryIO) -> None:
-        """Write the archive into an empty file, with zeros for all content."""
+        """Write the archive's headers to an empty file, leaving zeros in place of all content."""
         for member in self.members:
             archive.write(tar.encode(member))
             if member.is_file:
@@ -78,7 +78,7 @@ class CopiedResults:
         archive.seek(0)
 
     def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
-        """Leave a gap in the archive for a file's content, and note where `fill` must write each of its chunks."""
+        """Leave a gap in the archive for a file's content, and record where `fill` must write each of its chunks."""
         start = archive.tell()
         for offset, pack, chunk in self._index.chunks_of(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
@@ -87,7 +87,7 @@ class CopiedResults:
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
     def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
-        """Put the content from one pack into the archive, whose position is 0 afterwards."""
+        """Copy the chunks of one pack into the archive, then rewind the archive."""
         for archive_offset, chunk in self._chunks_by_pack[name]:
             pack.seek(chunk.offset)
             data = pack.read(chunk.size)
@@ -99,9 +99,9 @@ class CopiedResults:
 
 
 class _CopiedTree:
-    """Presents the index of a copy as a file system (a SearchedTree), so that ResultSearch can search it.
+    """Presents a snapshot's index as a SearchedTree for ResultSearch.
 
-    The path of the top directory is empty, and all other paths begin with a slash.
+    The root's path is empty, and all other paths start with a slash.
     """
 
     def __init__(self, index: CopyIndex) -> None:
@@ -136,7 +136,7 @@ class _CopiedTree:
         """Build the result that `os.lstat` would give for a node of the index."""
         node = self._look_up(path.removesuffix("/"))
         times = {"st_mtime_ns": node.modified_ns, "st_ctime_ns": node.changed_ns}
-        # The fields are mode, inode, device, link count, uid, gid, size, and three times in whole seconds.
+        # Fields: mode, inode, device, link count, uid, gid, size, and three times in integer seconds.
         return os.stat_result((node.mode, node.inode, 0, 1, 0, 0, node.size, 0, 0, 0), times)
 
     def member(self, name: str, path: str, status: os.stat_result) -> Member:
@@ -145,7 +145,7 @@ class _CopiedTree:
         return Member(name, node.mode, node.size if node.is_file else 0, status.st_mtime_ns, target, path)
 
     def resolve(self, path: str) -> str:
-        """Resolve all links in a path within the copy, like `os.path.realpath`. Raises OSError."""
+        """Resolve all symlinks in a path within the snapshot, like `os.path.realpath`. Raises OSError."""
         resolved = ""
         components = path.split("/")[::-1]
         link_count = 0
@@ -170,14 +170,14 @@ class _CopiedTree:
         return resolved
 
     def _relative_to_top(self, target: bytes) -> bytes:
-        """Turn the absolute target of a link into a path in the copy. Raises OSError if it points outside."""
+        """Convert an absolute symlink target to a path in the snapshot. Raises OSError if it points outside."""
         for top in self._history.tops:
             if target.startswith(top + b"/"):
                 return target.removeprefix(top)
         raise OSError(errno.ENOENT, "it leads out of the copy")
 
     def _look_up(self, path: str) -> TreeNode:
-        """Return the node at a path. Look-ups are limited, because a few links can make billions of paths."""
+        """Return the node at a path. Lookups are limited, because a few symlinks can produce billions of paths."""
         self._lookups_left -= 1
         if self._lookups_left < 0:
             raise ProtocolError("the links in the copy lead to too many files: use a narrower pattern")
@@ -187,5 +187,5 @@ class _CopiedTree:
 
 
 def _path_of(name: bytes) -> str:
-    """Convert a name in the index to its path in a _CopiedTree."""
+    """Convert a name in the index to its path in a _SnapshotTree."""
     return f"/{tar.name_text(name)}"

@@ -1,7 +1,7 @@
-"""Chooses the modification times of `--data` for a task with `resume`, so that `make` sees exactly what has changed.
+"""Assigns mtimes to the `--data` files of a `resume` task, so that `make` sees exactly what changed.
 
-Unchanged data has the same times in each attempt, on any worker. A file that a retry has changed is newer than
-everything that the task has written, even if the user edited it while the task ran.
+Unchanged data has the same mtimes in every attempt, on any worker. A file changed by a retry is newer than everything
+the task has written, even if the user edited it while the task was running.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def next_version(
     newest_output_ns: Callable[[], int],
     on_bytes: OnBytes,
 ) -> DataVersion:
-    """Describe a new version of one path of `--data`. Raises OSError.
+    """Describe a new version of one `--data` path. Raises OSError.
 
     Args:
         unpacked: The file or directory in the worker's cache.
@@ -51,7 +51,7 @@ def next_version(
 
 
 def _files(path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
-    """The regular files below a directory. If `path` is a file itself, its name is empty."""
+    """Yield the regular files under a directory. If `path` is itself a file, yield it with an empty name."""
     status = os.lstat(path)
     found = walk(path, with_caches=True) if stat.S_ISDIR(status.st_mode) else [(b"", status)]
     return ((name, status) for name, status in found if stat.S_ISREG(status.st_mode))

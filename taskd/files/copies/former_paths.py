@@ -1,7 +1,7 @@
-"""Lets the paths that a directory had on other workers lead to its present place.
+"""Symlinks the paths that a directory had on other workers to its current location.
 
-Programs store absolute paths in their checkpoints, and create missing directories. So on a worker with another root
-they would write their results to the old path, where nobody looks for them.
+Programs store absolute paths in their checkpoints and create missing directories. On a worker with a different root,
+they would otherwise write their results to the old path, where they would never be collected.
 """
 
 from __future__ import annotations
@@ -18,25 +18,28 @@ from taskd.files.left_files import WORK
 
 
 class FormerPaths:
-    """A link at each former path of one private directory. Where we cannot make one, the program cannot write either.
+    """Manages a symlink at each former path of a scratch directory.
+
+    If a symlink cannot be created, the program cannot write there either.
 
     Args:
-        tops: The paths that the top has had. They come from other workers, so only those with its own name count.
+        former_roots: Earlier paths of the sandbox root. They come from other workers, so only those from the same retry
+            chain are used.
     """
 
     def __init__(self, top: str, tops: Iterable[bytes]) -> None:
         self._work = f"{top}/{WORK}"
         self.paths = [f"{other}/{WORK}" for other in map(os.fsdecode, tops) if _is_former(other, top)]
-        self.moved_aside: dict[str, str] = {}  # the temporary path of what was at a former path
-        self._created: list[str] = []  # directories, the outer ones first
-        self._lock: int | None = None  # a descriptor of our own directory, locked from `link` until `remove`
+        self.moved_aside: dict[str, str] = {}  # former path -> temporary path of whatever was there
+        self._created: list[str] = []  # directories, outermost first
+        self._lock: int | None = None  # descriptor of our sandbox root, locked from `link` until `remove`
 
     def find_in_use(self) -> str:
-        """A former path in which an earlier attempt still runs, and may yet be adopted; empty if there is none."""
+        """Return a former path where an earlier attempt is still running and may yet be adopted, or "" if none."""
         return next(filter(_is_in_use, self.paths), "")
 
     def link(self) -> None:
-        """Make the links. If this machine has the directory of an earlier attempt, it is moved aside until `remove`."""
+        """Create the symlinks. An earlier attempt's directory on this machine is renamed until `remove` is called."""
         with contextlib.suppress(OSError):  # Not all file systems can lock a directory.
             self._lock = os.open(os.path.dirname(self._work), os.O_RDONLY | os.O_DIRECTORY)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -52,10 +55,10 @@ class FormerPaths:
         return os.path.realpath(path) == os.path.realpath(self._work)
 
     def find_stray(self) -> str:
-        """A path through which the program could reach other files than its own; empty if there is none.
+        """Return a path through which the program could reach files that are not its own, or "" if there is none.
 
-        That is a former path that leads elsewhere, or a directory on the way to it that any user could have created.
-        Links that were removed are made again.
+        This is either a former path that resolves elsewhere, or an ancestor directory that any user could have created.
+        Deleted symlinks are recreated.
         """
         for path in self.paths:
             if not os.path.lexists(path):
@@ -94,7 +97,7 @@ class FormerPaths:
 
 
 def _find_squatted(path: str) -> str:
-    """The first component of a path that another user owns inside a world-writable directory, such as /var/tmp."""
+    """Return the first path component that another user owns in a world-writable directory such as /var/tmp."""
     for component in (*reversed(PurePath(path).parents[:-1]), PurePath(path)):
         try:
             is_open_to_all = os.stat(component.parent).st_mode & stat.S_IWOTH
@@ -121,12 +124,12 @@ def _is_in_use(path: str) -> bool:
 
 
 def _is_former(other: str, top: str) -> bool:
-    """Whether `other` is the top directory of another attempt in the same chain of retries."""
+    """Whether `other_root` is the sandbox root of another attempt in the same retry chain."""
     if "\0" in other or not os.path.isabs(other):
         return False
     return other != top and _chain_digest(other) == _chain_digest(top)
 
 
 def _chain_digest(top: str) -> str:
-    """The name of a top directory ends with the digest of its chain of retries."""
+    """Return the retry chain digest, which is the suffix of a sandbox root's name."""
     return top.rpartition("-")[2]

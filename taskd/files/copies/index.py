@@ -1,10 +1,11 @@
-"""The format of a copy: one index, and a few packs. All are files in the file store.
+"""The snapshot format: one index and a few packs, all stored as files in the file store.
 
-The index lists everything in an attempt's top directory, or *top* (see left_files.py). The content of a file is a list
-of chunks, each named by its digest. A pack is a series of chunks, and later copies use the packs of earlier ones. This
-is the layout of restic and borg, with chunks of a fixed size.
+The index lists everything in an attempt's sandbox root (see left_files.py). A file's content is a list of chunks, each
+identified by its digest. A pack is a sequence of chunks, and later snapshots reuse the packs of earlier ones. This is
+the layout of restic and borg, but with fixed-size chunks.
 
-Names are bytes, because they need not be UTF-8. They start at the top, and a directory comes before its contents.
+Names are bytes, because they need not be UTF-8. They are relative to the sandbox root, and a directory precedes its
+contents.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from taskd.files.tar import name_text
 
 CHUNK_BYTES = 2 << 20
 DIGEST_BYTES = 20
-HOLE = bytes(DIGEST_BYTES)  # In place of a digest: the chunk has only zeros, and is in no pack.
+HOLE = bytes(DIGEST_BYTES)  # Placeholder digest for an all-zero chunk, which is not stored in any pack.
 INDEX_BYTES_MAX = 512 << 20
 PART_MISSING = "the copy is damaged: a part of a file is missing"
 
@@ -30,15 +31,15 @@ Size = Annotated[int, Meta(ge=0, le=1 << 53)]
 
 
 class TreeNode(Struct, array_like=True, frozen=True, gc=False):
-    """A file, directory, link, pipe or socket."""
+    """A file, directory, symlink, FIFO or socket."""
 
     mode: Annotated[int, Meta(ge=0, le=0o177777)]
     size: Size  # 0 unless it is a regular file
     modified_ns: int
-    inode: int  # Hard links have the same one.
-    changed_ns: int  # `st_ctime_ns`. 0 if the file can have changed without a new time, and has to be read again.
-    content: bytes = b""  # the digests of a file's chunks, or the target of a link
-    is_sent: bool = False  # The file has the content with which it was sent, so its chunks are in no pack.
+    inode: int  # Shared by hard links.
+    changed_ns: int  # `st_ctime_ns`, or 0 if the timestamps are unreliable and the file must be reread
+    content: bytes = b""  # a file's chunk digests, or a symlink's target
+    is_sent: bool = False  # The file is unchanged since it was sent, so its chunks are not in any pack.
 
     @classmethod
     def of(cls, status: os.stat_result, content: bytes = b"", *, is_sent: bool = False) -> TreeNode:
@@ -50,26 +51,26 @@ class TreeNode(Struct, array_like=True, frozen=True, gc=False):
         return stat.S_ISREG(self.mode)
 
     def has_status(self, status: os.stat_result) -> bool:
-        """Whether a file with this status is the same file, and has not changed."""
+        """Whether `status` describes the same file, unchanged."""
         own = (self.inode, self.changed_ns, self.modified_ns, self.size, self.mode)
         return own == (status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size, status.st_mode)
 
     def packed_digests(self) -> list[bytes]:
-        """The digests of this node's chunks that must be in packs. Holes and unchanged sent files need none."""
+        """Return the digests of the chunks that must be in packs, which excludes holes and unchanged sent files."""
         if self.is_sent or not self.is_file:
             return []
         return [digest for digest in digests_in(self.content) if digest != HOLE]
 
 
 class ChunkPlace(Struct, array_like=True, frozen=True, gc=False):
-    """Where a chunk is in its pack."""
+    """A chunk's position in its pack."""
 
     offset: Size
     size: Annotated[int, Meta(ge=1, le=CHUNK_BYTES)]
 
 
 class Pack(Struct, array_like=True):
-    """One stored file, with those of its chunks that the copy needs, by digest."""
+    """A stored pack, with the chunks in it that the snapshot needs, keyed by digest."""
 
     size: Size
     chunks: dict[bytes, ChunkPlace]
@@ -80,47 +81,48 @@ class Pack(Struct, array_like=True):
 
 
 class SentFile(Struct, array_like=True, frozen=True, gc=False):
-    """A file, directory or link as taskd has put it into the directory."""
+    """A file, directory or symlink as taskd installed it in the directory."""
 
     mode: int
     content: bytes  # as in TreeNode
     modified_ns: int  # on the user's machine
-    laid_ns: int = 0  # the time that it has got instead, if a retry has brought it
+    laid_ns: int = 0  # the mtime assigned instead, if a retry installed it
 
     def has_time_of(self, status: os.stat_result) -> bool:
-        """Whether a file still has the modification time with which taskd put it into the directory."""
-        # Only a file that a retry has brought has `laid_ns`. Others keep their time from the user's machine.
+        """Whether a file still has the mtime that it had when taskd installed it."""
+        # Only files installed by a retry have `installed_ns`. Others keep their mtime from the user's machine.
         return status.st_mtime_ns == (self.laid_ns or self.modified_ns)
 
 
 class DataVersion(Struct, array_like=True, frozen=True):
-    """What one path of `--data` holds, and since when."""
+    """One version of a `--data` path."""
 
-    parts: list[str]  # the names of its archives
+    parts: list[str]  # its archive names
     laid_ns: int  # when the first attempt got this version
-    signatures: bytes = b""  # one for each file, to find those that the next version changes: see data_versions.py
-    touched: dict[bytes, int] = {}  # the changed files that get a later mtime than they were sent with, by name
+    signatures: bytes = b""  # one per file, to detect changes in the next version: see data_versions.py
+    touched: dict[bytes, int] = {}  # name -> mtime, for changed files that get a later mtime than they were sent with
 
 
 class DirectoryHistory(Struct, array_like=True):
-    """What a later attempt has to know, and cannot see in the directory."""
+    """State that later attempts need but cannot derive from the directory itself."""
 
     sent: dict[bytes, SentFile] = {}
-    declined: dict[bytes, SentFile] = {}  # sent files in whose place the task's own version has stayed
-    tops: list[bytes] = []  # the paths that the top has had on all workers
-    data: dict[str, DataVersion] = {}  # by the name of the link to it
+    # Sent files that were not installed because the task's version took precedence.
+    declined: dict[bytes, SentFile] = {}
+    tops: list[bytes] = []  # every path that the sandbox root has had, on any worker
+    data: dict[str, DataVersion] = {}  # by the name of its symlink
 
 
 class CopyIndex(Struct, array_like=True):
-    """One state of a top."""
+    """The index of one snapshot of a sandbox root."""
 
-    fence: str  # the fencing token of the attempt. So no other task stores the same bytes.
+    fence: str  # The attempt's fencing token, which ensures that no other task stores the same bytes.
     history: DirectoryHistory
     nodes: dict[bytes, TreeNode]
-    packs: dict[str, Pack]  # by their names in the file store
+    packs: dict[str, Pack]  # by archive name
 
     def chunks_of(self, node: TreeNode) -> Iterator[tuple[int, str, ChunkPlace]]:
-        """The chunks of a file, each with its offset in the file and the name of its pack. Raises ProtocolError."""
+        """Yield (file offset, pack name, location) for each stored chunk of a file. Raises ProtocolError."""
         for chunk_number, digest in enumerate(digests_in(node.content)):
             if digest != HOLE:
                 name = next((name for name, pack in self.packs.items() if digest in pack.chunks), None)
@@ -132,7 +134,7 @@ class CopyIndex(Struct, array_like=True):
 def decode_index(data: bytes) -> CopyIndex:
     """Decode and validate an untrusted index. Raises ProtocolError.
 
-    The parent of each node must be a directory of the index, so that no name can lead through a link.
+    Each node's parent must be a directory in the index, so that no name can traverse a symlink.
     """
     try:
         index = msgspec.msgpack.decode(data, type=CopyIndex)
@@ -148,11 +150,11 @@ def decode_index(data: bytes) -> CopyIndex:
 
 
 def is_plain_name(name: bytes) -> bool:
-    """Whether a name is relative, and has no `.` or `..`."""
+    """Whether a name is relative and contains no `.` or `..` components."""
     return b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
 
 
 def digests_in(content: bytes) -> Iterator[bytes]:
-    """The digests in the `content` of a file."""
+    """Split a file node's `content` into its chunk digests."""
     for start in range(0, len(content), DIGEST_BYTES):
         yield content[start : start + DIGEST_BYTES]

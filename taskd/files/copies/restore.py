@@ -1,4 +1,4 @@
-"""Restores a copy into an attempt's empty top directory. Another worker made the copy, so nothing in it is trusted."""
+"""Restores a snapshot into an attempt's empty sandbox root. The snapshot comes from another worker and is untrusted."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ from taskd.files.copies.sent_files import SentFiles
 from taskd.files.tar import PERMISSIONS
 from taskd.files.writing import OnBytes, write_content
 
-TICKS_MAX = 500  # A restore waits this often for the next tick of the clock, which takes 1 to 10 ms.
+TICKS_MAX = 500  # How many times a restore may wait for the next clock tick, which takes 1 to 10 ms.
 TICK_S = 0.01
 POLLS_MAX = 10  # per tick
-_WITHOUT_CONTENT = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)  # The last is only device 0, a whiteout of overlayfs.
+_WITHOUT_CONTENT = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)  # S_IFCHR is only ever device 0, an overlayfs whiteout.
 
 
 def restored_bytes(index: CopyIndex) -> int:
-    """An upper bound for the disk space that the packed files of a copy need. Hard links count once."""
+    """Return an upper bound on the disk space for a snapshot's packed files. Hard links count once."""
     by_inode = {node.inode: node for node in index.nodes.values()}
     return sum(min(node.size, CHUNK_BYTES * len(node.packed_digests())) for node in by_inode.values())
 
 
 def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFiles, on_bytes: OnBytes) -> None:
-    """Create all nodes of an index, and give the index their new inodes and times. Raises OSError, ProtocolError.
+    """Create all nodes of an index, and update the index with their new inodes and timestamps.
 
-    Each node is new, and is made in a directory of the index. So nothing is written through a link.
+    Every node is newly created inside a directory from the index, so nothing is written through a symlink. Raises
+    OSError, ProtocolError.
 
     Args:
-        packs: The open packs, by name.
-        sent: The source of the files that were sent, and have not changed.
+        packs: Open pack descriptors, by name.
+        sent: The source of the sent files that are unchanged.
     """
     prefix = os.fsencode(top) + b"/"
     first_paths: dict[tuple[int, bytes], bytes] = {}  # by inode and content
@@ -55,18 +56,18 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
             os.link(first, path, follow_symlinks=False)
         else:
             _write_file(path, node, index, packs, on_bytes)
-    for name, node in reversed(index.nodes.items()):  # A directory may forbid changes, so its contents come first.
+    for name, node in reversed(index.nodes.items()):  # Children first, because a directory may be read-only.
         _set_time(prefix + name, node)
         if not stat.S_ISLNK(node.mode):
             os.chmod(prefix + name, node.mode & (PERMISSIONS | stat.S_ISVTX))
     _order_change_times(prefix, index.nodes)
     for name, node in index.nodes.items():
         index.nodes[name] = TreeNode.of(os.lstat(prefix + name), node.content, is_sent=node.is_sent)
-    time.sleep(2 * TICK_S)  # From now on, each change gives a file another time.
+    time.sleep(2 * TICK_S)  # Ensure that any later change gives a file a different timestamp.
 
 
 def _write_file(path: bytes, node: TreeNode, index: CopyIndex, packs: Mapping[str, int], on_bytes: OnBytes) -> None:
-    """Create a file from its chunks in the open packs. Chunks of zeros become holes."""
+    """Create a file from its chunks in the open packs. All-zero chunks become holes."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         for offset, pack, chunk in index.chunks_of(node):
@@ -85,10 +86,11 @@ def _set_time(path: bytes, node: TreeNode) -> None:
 
 
 def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
-    """Touch all that the task wrote, oldest first, so that the ctimes are in their original order.
+    """Touch everything that the task wrote, oldest first, to restore the original ctime order.
 
-    Many programs find their last checkpoint with `max(paths, key=os.path.getctime)`, and a ctime cannot be set. Files
-    that are touched within one tick of the clock get equal ctimes, so the most significant gaps each wait for a tick.
+    Many programs find their latest checkpoint with `max(paths, key=os.path.getctime)`, and a ctime cannot be set
+    directly. Files touched within one clock tick get equal ctimes, so this waits for a tick at each of the most
+    significant gaps.
     """
     times_ns = {name: node.changed_ns or node.modified_ns for name, node in nodes.items() if not node.is_sent}
     names = sorted(times_ns, key=lambda name: (times_ns[name], nodes[name].modified_ns))
@@ -107,7 +109,7 @@ def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
 
 
 def _significant_gaps(times_ns: Sequence[int]) -> set[int]:
-    """The positions in these ascending times that follow the TICKS_MAX largest gaps, relative to their age."""
+    """Return the positions in ascending `times_ns` that follow the TICKS_MAX largest gaps, relative to their age."""
 
     def significance(position: int) -> float:
         before_ns = times_ns[position - 1]

@@ -1,8 +1,8 @@
-"""Lays the sent files of an attempt over the directory that earlier attempts have left.
+"""Overlays an attempt's sent files on the directory left by earlier attempts.
 
-The user's edits apply only to files that are still as they were sent. A new file is withheld if the task has a file of
-that name, or has created files in its subdirectory: it probably comes from a local test, and would pass for a newer
-checkpoint. Files that a fetch wrote are never added.
+The user's edits apply only to files that the task has not modified. A new file is withheld if the task has a file with
+that name or has created files in the same subdirectory: it probably comes from a local test run and could be mistaken
+for a newer checkpoint. Files written by a fetch are never added.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fe
 class SentFiles:
     """The files that the user sent with one attempt. Methods raise OSError.
 
-    Names are relative to `top`, the directory of the attempt.
+    Names are relative to `sandbox_root`.
 
     Args:
-        unpacked: A directory like the top, with only the sent files. They are moved out of it.
+        unpacked: A directory laid out like the sandbox root that holds only the sent files. They are moved out of it.
         history: What was sent to earlier attempts. This object keeps it up to date.
     """
 
     def __init__(self, top: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
-        self.updated: list[bytes] = []  # the files that `overlay` has added, replaced or removed
-        self.withheld: list[bytes] = []  # the new or changed files that `overlay` has not applied
+        self.updated: list[bytes] = []  # files that `overlay` added, replaced or removed
+        self.withheld: list[bytes] = []  # new or changed files that `overlay` did not apply
         self._top = os.fsencode(os.path.realpath(top))
         self._unpack_directory = os.fsencode(unpacked)
         self._history = history
         self._on_bytes = on_bytes
-        self._moved_names: set[bytes] = set()  # These are known to have the content that the history says.
+        self._moved_names: set[bytes] = set()  # known to have the content recorded in the history
         self._fetched_list = _take_fetched_list(unpacked)
         self._files = {
             name: SentFile(status.st_mode, content_of(self._source_of(name), status, on_bytes), status.st_mtime_ns)
@@ -52,42 +52,45 @@ class SentFiles:
         }
 
     def restore(self, name: bytes) -> None:
-        """Create a file that a copy lacks because it was sent. If the user has changed or removed the file since, it
-        stays empty until `overlay`."""
+        """Recreate a sent file, whose content snapshots omit.
+
+        If the user has since changed or removed the file, it stays empty until `overlay` runs.
+        """
         os.close(os.open(self._path_of(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         if self._is_same_as_before(name) and stat.S_ISREG(self._files[name].mode):
             os.rename(self._source_of(name), self._path_of(name))
         self._moved_names.add(name)
 
     def move_all(self) -> None:
-        """Move all sent files into a top directory that is still empty. The files keep their times."""
+        """Move all sent files into an empty sandbox root, preserving their mtimes."""
         for basename in os.listdir(self._unpack_directory):
             os.rename(self._source_of(basename), self._path_of(basename))
         self._history.sent.update(self._files)
         self._moved_names.update(self._files)
 
     def overlay(self, is_result: IsResult, start: bytes, provided: Collection[bytes]) -> None:
-        """Bring the directory of an earlier attempt up to date with what the user has sent this time.
+        """Update an earlier attempt's directory with the files that the user sent this time.
 
-        First remove the outdated sent files that the task has not changed, then move the new versions in. Those get the
-        current time, so that `make` and Python notice them.
+        Outdated sent files that the task has not modified are removed, and the new versions are moved in. They get the
+        current time as their mtime, so that `make` and Python notice them.
 
         Args:
             start: The command's working directory. It and its parents always accept new files.
-            provided: What taskd itself has put there, such as links to data and the output of a build.
+            provided: Entries created by taskd itself, such as data symlinks and build output.
         """
         outputs = _OutputDirectories(self._top, start, provided={*provided, *self._history.sent})
         removed = self._remove_outdated()
-        parents = set(map(os.path.dirname, self._files))  # A directory is made for the first file that needs it.
+        # Directories are created on demand for the first file in them.
+        parents = set(map(os.path.dirname, self._files))
         candidates = [name for name in self._files if name not in self._history.sent and name not in parents]
-        # Decide for all files first. Otherwise one that was just added would count as the task's.
+        # Decide for all files first, or a newly added file would count as the task's output.
         accepted = [name for name in candidates if name in removed or self._accept_new(name, outputs, is_result)]
         now_ns = time.time_ns()
         for name in accepted:
             self._install(name, now_ns)
 
     def _remove_outdated(self) -> set[bytes]:
-        """Drop outdated sent files from the history. Remove those that the task has not changed, and return them."""
+        """Drop outdated sent files from the history. Delete and return those that the task has not modified."""
         sent_before = self._history.sent
         outdated = [name for name in sent_before if not self._is_same_as_before(name)]
         removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_as_sent(name)}
@@ -98,7 +101,7 @@ class SentFiles:
         return removed
 
     def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
-        """Whether to add a sent file or empty directory that replaces no earlier version. If not, it is declined."""
+        """Decide whether to add a sent file or empty directory that replaces no earlier version, or to decline it."""
         sent = self._files[name]
         if self._fetched_list.get(name):
             return False
@@ -111,13 +114,13 @@ class SentFiles:
         return True
 
     def _decline(self, name: bytes) -> None:
-        """Record that a sent file is not applied, so that it also stays out if the task later deletes its own."""
+        """Record that a sent file was not applied, so it stays excluded even if the task later deletes its version."""
         self._history.declined[name] = self._files[name]
         if not self._has_content(name, self._files[name]):
             self.withheld.append(name)
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
-        """The status of all that is still as it was sent."""
+        """Return the stat results of all sent files that are still unmodified."""
         found = {}
         for name, sent in self._history.sent.items():
             status = self._status_of(name)
@@ -129,13 +132,13 @@ class SentFiles:
         return found
 
     def _is_same_as_before(self, name: bytes) -> bool:
-        """Whether the user sends the same as last time. Another time alone is not a change."""
+        """Whether the user sent the same mode and content as last time. A different mtime is not a change."""
         before = self._history.sent.get(name)
         now = self._files.get(name)
         return before is not None and now is not None and (before.mode, before.content) == (now.mode, now.content)
 
     def _remove_if_as_sent(self, name: bytes) -> bool:
-        """Remove what was sent before, unless the task has changed it. Returns whether it was removed."""
+        """Remove a previously sent file unless the task modified it. Return whether it was removed."""
         before = self._history.sent[name]
         path = self._path_of(name)
         if name not in self._moved_names and not self._has_content(name, before):
@@ -148,7 +151,9 @@ class SentFiles:
         return not os.path.lexists(path)
 
     def _install(self, name: bytes, now_ns: int) -> None:
-        """Move a sent file into place, unless the task has a file or a link in place of one of its directories."""
+        """Move a sent file into place, unless the task replaced one of its parent directories with a file or
+        symlink.
+        """
         sent = self._files[name]
         path = self._path_of(name)
         if stat.S_ISDIR(sent.mode):
@@ -166,7 +171,7 @@ class SentFiles:
         self.updated.append(name)
 
     def _make_directories(self, name: bytes) -> bool:
-        """Make a sent directory and its parents. Returns False if the task has a link or a file in their place."""
+        """Create a sent directory and its parents. Returns False if the task has a symlink or file in the way."""
         if not name:
             return True
         if not self._make_directories(os.path.dirname(name)):
@@ -180,14 +185,14 @@ class SentFiles:
         return stat.S_ISDIR(os.lstat(path).st_mode)
 
     def _has_content(self, name: bytes, sent: SentFile) -> bool:
-        """Whether the file of this name in the top directory has the type and content of `sent`."""
+        """Whether the file `name` in the sandbox has the same type and content as `sent`."""
         status = self._status_of(name)
         if status is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(sent.mode):
             return False
         return content_of(self._path_of(name), status, self._on_bytes) == sent.content
 
     def _status_of(self, name: bytes) -> os.stat_result | None:
-        """Return `lstat` of a name in the top directory; None if it does not exist, or leads through a link."""
+        """Return `lstat` for a name in the sandbox, or None if it does not exist or traverses a symlink."""
         self._on_bytes(0)
         parent = os.path.dirname(self._path_of(name))
         if name not in self._moved_names:
@@ -216,7 +221,7 @@ class _OutputDirectories:
         self._has_output = cache(self._look_for_output)
 
     def would_receive(self, name: bytes) -> bool:
-        """Whether the nearest existing directory above this name is one of them."""
+        """Whether the nearest existing ancestor of `name` is one of the task's output directories."""
         directory = os.path.dirname(name)
         while directory and not os.path.isdir(self._top + b"/" + directory):
             directory = os.path.dirname(directory)
@@ -224,7 +229,7 @@ class _OutputDirectories:
         return is_subdirectory and self._has_output(directory)
 
     def _look_for_output(self, directory: bytes) -> bool:
-        """Whether the task has created a file in this directory, or below a directory that it has created there."""
+        """Whether the task created a file in this directory, or under a subdirectory that it created there."""
         try:
             with os.scandir(self._top + b"/" + directory) as found:
                 entries = [entry for entry in found if not _is_cache(entry.path)]
@@ -238,15 +243,15 @@ class _OutputDirectories:
 
 
 def _is_cache(path: bytes) -> bool:
-    """Whether tools create this file or directory by themselves. See https://bford.info/cachedir/ for the tag."""
+    """Whether this is a cache that tools generate automatically. See https://bford.info/cachedir/ for the tag."""
     basename = os.fsdecode(os.path.basename(path))
     return basename in NO_RESULTS or basename.endswith(".egg-info") or os.path.exists(path + b"/CACHEDIR.TAG")
 
 
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
-    """Read FETCHED_LIST, and delete it from the sent files.
+    """Read FETCHED_LIST and delete it from the sent files.
 
-    Returns the names that a fetch has written, each with whether it came from this task.
+    Returns a map from each name written by a fetch to whether it came from this task.
     """
     path = f"{unpacked}/{WORK}/{FETCHED_LIST}"
     if not os.path.lexists(path):

@@ -1,4 +1,4 @@
-"""Reads a directory while its program may be changing it. No link is followed. All functions raise OSError."""
+"""Reads a directory that its program may be modifying. Never follows symlinks. All functions raise OSError."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _VANISHED = (FileNotFoundError, NotADirectoryError)
 
 
 def walk(top: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.stat_result]]:
-    """The name and the status of everything below a top, apart from taskd's own files. Parents come first."""
+    """Yield the name and stat result of everything under `root`, except taskd's internal files. Parents come first."""
     pending = [b""]
     while pending:
         prefix = pending.pop()
@@ -43,7 +43,7 @@ def walk(top: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.s
 
 
 def tree_checksum(top: bytes) -> int:
-    """A number that changes with anything that a copy holds, apart from the times of directories."""
+    """Return a checksum of all metadata that a snapshot covers, except directory timestamps."""
     checksum = 0
     for name, status in walk(top):
         checksum += hash((name, status.st_mode if stat.S_ISDIR(status.st_mode) else state_of(status)))
@@ -59,9 +59,9 @@ def digest_of(chunk: bytes) -> bytes:
 
 
 def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes, bytes]]:
-    """The digest and the bytes of each chunk of a file, from the offset `start` up to `size`.
+    """Yield the digest and data of each chunk of a file, from offset `start` up to `size`.
 
-    The holes of a sparse file are not read, and come without bytes.
+    Holes in a sparse file are not read, and yield empty data.
     """
     descriptor = os.open(path, OPEN_REGULAR)
     try:
@@ -82,9 +82,9 @@ def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes,
 
 
 def _next_data(descriptor: int, offset: int) -> int:
-    """Skip a hole of a sparse file: return the first offset with data, at or after `offset`.
+    """Return the first offset at or after `offset` that contains data, skipping any hole.
 
-    Returns the file's size if only a hole follows, and `offset` itself if the file system cannot tell.
+    Returns the file size if only a hole follows, or `offset` if the file system does not support SEEK_DATA.
     """
     try:
         return os.lseek(descriptor, offset, os.SEEK_DATA)
@@ -93,7 +93,7 @@ def _next_data(descriptor: int, offset: int) -> int:
 
 
 def content_of(path: bytes, status: os.stat_result, on_bytes: OnBytes) -> bytes:
-    """Return what identifies the content: a link's target, or a file's concatenated chunk digests; otherwise empty."""
+    """Return a symlink's target, a regular file's concatenated chunk digests, or b"" for anything else."""
     if stat.S_ISLNK(status.st_mode):
         return os.readlink(path)
     digests = []
