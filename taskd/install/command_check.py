@@ -1,4 +1,4 @@
-"""Checks the command `taskd` that the users of a service type."""
+"""Checks the `taskd` command that a service's users run."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _SYSTEM_PATH = f"{SYSTEM_COMMAND.parent}:/usr/bin"  # Every user has these direc
 
 
 def installed_command(*, is_system: bool) -> str | None:
-    """The file that typing `taskd` starts after a new login: for any user if `is_system`, otherwise for this user."""
+    """Return the file that `taskd` resolves to in a fresh login shell: for any user if `is_system`, else this user."""
     return shutil.which("taskd", path=_SYSTEM_PATH if is_system else f"{user_command().parent}:{_SYSTEM_PATH}")
 
 
 def fault_of_command(command: str, program: Sequence[str]) -> str:
-    """Why a command is not the same taskd as the program of the service; empty if it is."""
+    """Explain why `command` is not the same taskd as the service's program, or return "" if it is."""
     found = version_of([command])
     if not found:
         return f"the command {command} does not start taskd for an ordinary user"
@@ -33,9 +33,9 @@ def fault_of_command(command: str, program: Sequence[str]) -> str:
 
 
 def repair_of_system_command(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
-    """The advice for an administrator when the system-wide command `taskd` fails or has the wrong version.
+    """Return advice for an administrator when the system-wide `taskd` command fails or has the wrong version.
 
-    If the service's own program is at fault, it has to be installed again. Otherwise the command is replaced.
+    If the service's program is at fault, it must be reinstalled. Otherwise the command is replaced.
     """
     if os.path.realpath(command) == os.path.realpath(program[0]) or not version_of(program):
         return f"install {program[0]} again, so that all users can run it"
@@ -43,9 +43,9 @@ def repair_of_system_command(command: str, program: Sequence[str], roles: Sequen
 
 
 def version_of(command: Sequence[str]) -> str:
-    """The output of `COMMAND --version`, such as "taskd 1.0.0". Empty if the command fails or is another program.
+    """Return the output of `COMMAND --version`, such as "taskd 1.0.0", or "" if it fails or is another program.
 
-    Root runs the command as the user `nobody`, because it may lead to code that any user can change.
+    Root runs the command as `nobody`, because it may load code that any user can modify.
     """
     is_root = os.geteuid() == 0
     try:

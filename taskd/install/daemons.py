@@ -1,4 +1,4 @@
-"""The daemons of an installed service: starts them, and asks systemd about them."""
+"""Starts an installed service's daemons, and queries systemd about them."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from taskd.util.system import paths
 
 
 class ServiceDaemons:
-    """The units of both roles, of the system service or of this user's. All methods can raise StepFailed."""
+    """The scheduler and worker units of the system or user service. All methods can raise StepFailed."""
 
     def __init__(self, *, is_system: bool) -> None:
         self.is_system = is_system
         self._scope = [] if is_system else ["--user"]
 
     def check_unmasked(self, steps: Steps, roles: Sequence[str]) -> None:
-        """Raises ConfigError if systemd would refuse to enable one of these roles."""
+        """Raise ConfigError if systemd would refuse to enable one of these roles."""
         if steps.is_dry or steps.is_image:
             return
         for role in roles:
@@ -31,15 +31,15 @@ class ServiceDaemons:
                 raise ConfigError(f"the {role} is masked", advice=f"first type `{systemctl} unmask {self._unit(role)}`")
 
     def start(self, steps: Steps, roles: Sequence[str], read_at_start: Sequence[Path], *, has_changed: bool) -> None:
-        """Start these roles, and restart each daemon that runs with an older program, unit, key or settings.
+        """Start these roles, and restart each daemon that is running with an outdated program, unit, key or settings.
 
         The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
 
         Args:
-            read_at_start: The files whose change needs a restart. An earlier command may have changed them.
-            has_changed: Whether this command has changed one of them.
+            startup_files: The files that require a restart when they change. An earlier command may have changed them.
+            has_changed: Whether this command changed one of them.
         """
-        for role in ROLES:  # One by one: restarted together, the worker would be down until the scheduler is back.
+        for role in ROLES:  # Sequentially: if restarted together, the worker would be down until the scheduler is back.
             is_running = self.is_running(role)
             if role not in roles and not is_running:
                 continue
@@ -54,11 +54,11 @@ class ServiceDaemons:
         return is_active(*self._scope, self._unit(role))
 
     def status_text(self, role: str) -> str:
-        """What the daemon has last reported to systemd, such as what it waits for."""
+        """Return the status that the daemon last reported to systemd, such as what it is waiting for."""
         return self._property(role, "StatusText")
 
     def log_command(self, role: str) -> str:
-        """What a person types to read the log of a daemon."""
+        """Return the command that shows a daemon's log."""
         return f"{'sudo journalctl' if self.is_system else 'journalctl --user'} -e -u {self._unit(role)}"
 
     def _is_older_than(self, role: str, files: Sequence[Path]) -> bool:
@@ -72,7 +72,7 @@ class ServiceDaemons:
         return any(0 <= time.time() - changed_utc < age_s for changed_utc in change_times_utc)
 
     def _last_logged(self, role: str) -> str:
-        """The last line that the daemon has logged since its last start; empty if it cannot be read."""
+        """Return the daemon's last log line since its latest start; empty if it cannot be read."""
         invocation = f"_SYSTEMD_INVOCATION_ID={self._property(role, 'InvocationID')}"
         return run_program("journalctl", "--quiet", "--output=cat", "--lines=1", invocation).stdout.strip()
 
@@ -85,8 +85,8 @@ class ServiceDaemons:
 
 
 def file_of_program(program: Sequence[str]) -> Path:
-    """A file that an in-place upgrade of this program rewrites, so that its age shows whether a restart is needed.
+    """Return a file that an in-place upgrade of this program rewrites, so its age shows whether a restart is needed.
 
-    That is the executable, or a module of taskd if the command is a Python with arguments.
+    This is the executable, or a taskd module if the command is a Python interpreter with arguments.
     """
     return Path(program[0] if len(program) == 1 else version.__file__)

@@ -1,4 +1,4 @@
-"""Finds the services that are installed on this machine, and where they keep their settings and their state."""
+"""Finds the services installed on this machine, and the locations of their settings and state."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from taskd.util.system import paths
 
 
 def system_service(root: Path = Path("/")) -> paths.Places | None:
-    """The directories of the system service, if it is enabled. Tests pass another `root` of the file system."""
+    """Return the system service's directories, if it is enabled. Tests override `root`."""
     if not system_roles(root):
         return None
     return paths.Places(*(str(root / place.lstrip("/")) for place in paths.SYSTEM))
 
 
 def system_roles(root: Path) -> list[str]:
-    """The roles of the system service that start with the machine."""
+    """Return the system service's roles that are enabled at boot."""
     wanted = list((root / "etc/systemd/system").glob("*.wants"))
     return [role for role in ROLES if any((wants / unit(role)).is_symlink() for wants in wanted)]
 
 
 def system_program(root: Path) -> list[str]:
-    """The command that starts the daemons of the system service; empty if its unit is gone or cannot be read."""
+    """Return the command that starts the system service's daemons; empty if its unit is missing or unreadable."""
     for directory in ("etc/systemd/system", "usr/lib/systemd/system"):
         with contextlib.suppress(OSError):
             return program_in_unit((root / directory / unit("")).read_text())
@@ -33,19 +33,19 @@ def system_program(root: Path) -> list[str]:
 
 
 def user_roles(places: paths.Places) -> list[str]:
-    """The roles of the service that `user_service` has found."""
+    """Return the roles of the service that `user_service` found."""
     return enabled_roles(Path(places.config).parent)
 
 
 def user_program(places: paths.Places) -> list[str]:
-    """The command that starts the daemons of the service that `user_service` has found."""
+    """Return the command that starts the daemons of the service that `user_service` found."""
     return program_in_unit(user_template(places).read_text())
 
 
 def user_service(places: paths.Places) -> paths.Places | None:
-    """The directories of a user's service, or None if it is not enabled or cannot be read.
+    """Return the directories of a user's service, or None if it is not enabled or cannot be read.
 
-    `places` are that user's default directories. The unit may name another directory for the state.
+    `directories` are that user's default directories. The unit may specify a different state directory.
     """
     try:
         if not user_roles(places):

@@ -1,4 +1,4 @@
-"""Stores the key that another machine of the cluster has sent."""
+"""Stores the key received from another machine in the cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from taskd.util.system import paths
 
 
 def check_same_cluster(path: Path, keys: Keys) -> None:
-    """Raises ConfigError if the file has the key of another cluster."""
+    """Raise ConfigError if the file contains another cluster's key."""
     before = load_keys(path)
     if before is not None and before.current.fingerprint not in keys.lineage:
         sudo = "sudo " if os.geteuid() == 0 and path.is_relative_to(paths.SYSTEM.state) else ""
@@ -33,12 +33,12 @@ def check_scheduler_key(path: Path, keys: Keys | None, *, is_system: bool) -> No
 
 
 def show_command(role: str, *, is_system: bool) -> str:
-    """The command that prints the key of a role, on a machine with the same kind of service."""
+    """Return the command that prints a role's key on a machine with the same kind of service."""
     return f"{'sudo ' if is_system else ''}taskd key show --role {role}"
 
 
 def store_key(path: Path, keys: Keys) -> bool:
-    """Store the key, or the next key of the same cluster. Returns whether the file has changed. Raises ConfigError.
+    """Store the key, or a newer key for the same cluster, and return whether the file changed. Raises ConfigError.
 
     A scheduler key is never replaced by a worker key: machines that share a home directory share this file.
     """

@@ -1,6 +1,6 @@
 """Finds code outside a Python environment that the environment imports, as after `pip install -e`.
 
-Whoever can write there can run code in each process of that environment, by adding one of the optional modules that
+Anyone who can write there can run code in every process of that environment, by adding one of the optional modules that
 Python tries to import.
 """
 
@@ -21,7 +21,7 @@ from taskd.install.unit_files import untrusted_part
 
 
 def check_linked_code(program: str) -> None:
-    """Raise ConfigError if the environment of this Python or script imports code that others than root can change."""
+    """Raise ConfigError if the environment of this Python or script imports code that non-root users can modify."""
     for packages in _package_directories(Path(program)):
         for source, linked in _links(packages):
             for path in (linked, Path(os.path.realpath(linked))):
@@ -34,13 +34,13 @@ def check_linked_code(program: str) -> None:
 
 
 def _open_to_all(path: Path) -> Path | None:
-    """The path, or its nearest existing parent, if all users can write there and so could add a module. Else None."""
+    """Return `path` or its nearest existing ancestor if it is world-writable (so anyone could add a module)."""
     nearest = next(part for part in (path, *path.parents) if os.path.exists(part))
     return nearest if nearest.stat().st_mode & stat.S_IWOTH else None
 
 
 def _package_directories(program: Path) -> list[Path]:
-    """The site-packages directories of the environment that a Python or script belongs to. Empty if it is unknown."""
+    """Return the site-packages directories of a Python's or script's environment; empty if unknown."""
     for path in (program, Path(os.path.realpath(program))):  # The script may be a link in /usr/local/bin.
         if (path.parent.parent / "pyvenv.cfg").exists():
             return sorted(path.parent.parent.glob("lib/python*/site-packages"))
@@ -48,7 +48,7 @@ def _package_directories(program: Path) -> list[Path]:
 
 
 def _links(packages: Path) -> Iterator[tuple[Path, Path]]:
-    """Each file that names another directory of code, with that directory. The files are read, and never run."""
+    """Yield (file, directory) for each file that references another code directory. The files are never executed."""
     for file in sorted(packages.glob("*.pth")):
         with contextlib.suppress(OSError):
             for line in file.read_text(errors="replace").splitlines():

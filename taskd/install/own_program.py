@@ -1,4 +1,4 @@
-"""Gives each installed taskd one name, through whichever link, script or Python it was started."""
+"""Gives each taskd installation one canonical path, whichever symlink, script or Python started it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PACKAGE_DIRECTORY = "/usr/lib/taskd"
 
 
 def own_program(programs: Path) -> list[str]:
-    """The command that starts the running taskd. `programs` is the directory with the copies of the service."""
+    """Return the command that starts the running taskd. `programs` holds the service's managed installations."""
     if subprograms.is_self_contained():
         return [given_program(os.path.realpath(sys.executable), programs)]
     if (copy := copy_with(__file__, programs)) is not None:
@@ -25,9 +25,9 @@ def own_program(programs: Path) -> list[str]:
 
 
 def given_program(path: str, programs: Path) -> str:
-    """The path by which a systemd unit should start the executable at `path`.
+    """Return the path that a systemd unit should use to start the executable at `path`.
 
-    Links that an installation repoints, such as `current`, are resolved, so the unit keeps naming the same program.
+    Symlinks that an install repoints, such as `current`, are resolved, so the unit keeps referencing the same program.
     """
     real = Path(os.path.realpath(path))
     current = programs / CURRENT
@@ -41,9 +41,10 @@ def given_program(path: str, programs: Path) -> str:
 
 
 def executable_of(program: Sequence[str]) -> str | None:
-    """The file that the command `taskd` should link to, given the command line that starts the service.
+    """Return the file that the `taskd` command should link to, given the command line that starts the service.
 
-    None for the Debian package, which brings its own command, and for a Python environment without taskd's script.
+    Returns None for the Debian package, which ships its own command, and for a Python environment without taskd's
+    script.
     """
     if len(program) == 1:
         return None if program[0] == PROGRAM else program[0]

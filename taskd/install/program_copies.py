@@ -1,8 +1,8 @@
-"""The copies of taskd from which services run, and the command `taskd` that leads to the program of a service.
+"""The managed taskd installations that services run from, and the `taskd` command that links to one.
 
-Each version has a directory of its own, because a running program reads its files at any time.
-taskd/install/deploy/program.py makes them. The command is a link to `current`, a second link next to the copies. That
-tells it from a command that somebody else has installed, such as uv.
+Each version has a separate directory, because a running program may read its files at any time.
+taskd/install/deploy/program.py creates them. The command is a symlink to `current`, a second symlink alongside the
+installations. That distinguishes it from a command installed by another tool, such as uv.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ _NAME_OF_COPY = re.compile(r"[0-9].*-[0-9a-f]{8}|partial\..*")
 
 
 def user_command() -> Path:
-    """The place of the command `taskd` for the service of this user."""
+    """Return the path of the `taskd` command for this user's service."""
     return Path.home() / ".local/bin/taskd"
 
 
 def copy_with(path: str, programs: Path) -> Path | None:
-    """The directory of the copy to which a file belongs, if any."""
+    """Return the directory of the installation that contains a file, if any."""
     return next((copy for copy in _copies_in(programs) if Path(path).resolve().is_relative_to(copy.resolve())), None)
 
 
 def link_command(steps: Steps, programs: Path, command: Path, executable: str | None) -> None:
-    """Point the link `command` at this executable, by way of `current`. None removes both links.
+    """Point the `command` symlink at this executable via `current`. None removes both symlinks.
 
-    A command that something else has installed is left alone.
+    A command installed by another tool is left alone.
     """
     if steps.is_image:
         return
@@ -49,7 +49,7 @@ def link_command(steps: Steps, programs: Path, command: Path, executable: str | 
 
 
 def remove_unused_copies(steps: Steps, programs: Path, executable: str) -> None:
-    """Remove the copies that no process uses, except the one with the executable of the service."""
+    """Remove the installations that no process uses, except the one that contains the service's executable."""
     in_use = _programs_of_processes()
     current = copy_with(executable, programs)
     others = [copy for copy in _copies_in(programs) if copy != current]
@@ -57,13 +57,13 @@ def remove_unused_copies(steps: Steps, programs: Path, executable: str) -> None:
 
 
 def remove_copies(steps: Steps, programs: Path, command: Path) -> None:
-    """Remove all copies, and the links to them. Call this last, because this process may run from a copy."""
+    """Remove all installations and their symlinks. Call this last, because this process may run from one."""
     link_command(steps, programs, command, None)
     _remove(steps, programs, _copies_in(programs))
 
 
 def _remove(steps: Steps, programs: Path, copies: list[Path]) -> None:
-    """Remove these copies, and then the directory `programs` if it is empty. Does nothing in a disk image."""
+    """Remove these installations, and then the `programs` directory if it is empty. No-op in a disk image."""
     if steps.is_image:
         return
     for copy in copies:
@@ -77,7 +77,7 @@ def _copies_in(programs: Path) -> list[Path]:
 
 
 def _programs_of_processes() -> str:
-    """The command lines and the executables of all processes, as one text."""
+    """Return the command lines and executables of all processes as one string."""
     texts = []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Finds the first thing that an installed service lacks before it can run a task."""
+"""Finds the first problem that prevents an installed service from running a task."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from taskd.schema.problems import NO_LEADER
 from taskd.transport.keyring import load_keys
 from taskd.util.system import paths
 
-WAIT_S = 20.0  # Longer than a round of mDNS queries (14 s), and than an election.
+WAIT_S = 20.0  # Longer than a round of mDNS queries (14 s) or an election.
 QUIET_S = 3.0  # A longer wait is announced.
 ANSWER_S = 5.0
 POLL_S = 0.2
@@ -38,7 +38,7 @@ View = TypeVar("View")
 
 
 class Missing(NamedTuple):
-    """What keeps a service from working, and what to do next. `may_pass`: waiting can be enough."""
+    """What prevents a service from working, and what to do next. Waiting may fix it if `is_transient`."""
 
     what: str
     next_step: str
@@ -47,12 +47,12 @@ class Missing(NamedTuple):
 
 @dataclass(frozen=True)
 class Readiness:
-    """The checks of a service that `request` has just installed.
+    """The readiness checks for a service that `request` just installed.
 
     Attributes:
-        enabled_roles: All roles of the service, also those of earlier installations.
-        config: The settings of the service.
-        taskd: What its owner types to start taskd, such as "sudo taskd".
+        enabled_roles: All of the service's roles, including those from earlier installs.
+        config: The service's settings.
+        taskd: The command that its owner uses to run taskd, such as "sudo taskd".
     """
 
     request: InstallRequest
@@ -63,7 +63,7 @@ class Readiness:
     taskd: str
 
     def wait(self, on_long_wait: Callable[[str], None]) -> Missing | None:
-        """What is missing after at most WAIT_S; None as soon as the service works. Raises TaskdError."""
+        """Return None as soon as the service works, or its problem after at most READY_TIMEOUT_S. Raises TaskdError."""
         if (missing := self._check_command() or self._check_key()) is not None:
             return missing
         if not self.request.is_now:
@@ -81,7 +81,7 @@ class Readiness:
         return missing
 
     def leader_elsewhere(self) -> str | None:
-        """The name of the leader, if it is known to be another machine."""
+        """Return the leader's name if it is known to be another machine."""
         with suppress(*_NO_ANSWER), self._connect(self.request.roles[0]) as daemon:
             cluster = _ask(daemon, endpoints.cluster(), ClusterView)
             if cluster.leader_name != cluster.name:
@@ -89,9 +89,9 @@ class Readiness:
         return None
 
     def _check_command(self) -> Missing | None:
-        """For the system service: what keeps other users from running the same version as `taskd`, if anything."""
+        """For the system service: check that other users get the same version when they run `taskd`."""
         if not self.daemons.is_system:
-            return None  # The only user has just typed a command that works.
+            return None  # The only user just ran a command that works.
         command = installed_command(is_system=True)
         if command is None:
             return Missing("other users cannot run the command `taskd`", "install taskd into this environment with pip")
@@ -110,7 +110,7 @@ class Readiness:
         return Missing(f"the cluster key is missing, which `{show}` prints on a scheduler", command)
 
     def _check_daemons(self) -> Missing | None:
-        """The first problem of the requested daemons, or of the default socket through which clients reach them."""
+        """Return the first problem with the requested daemons, or with the default socket that clients use."""
         for role in self.request.roles:
             try:
                 with self._connect(role) as daemon:
@@ -130,7 +130,7 @@ class Readiness:
         return None
 
     def _check_daemon(self, daemon: Transport, role: str) -> Missing | None:
-        """Ask one daemon what still keeps tasks from running: no leader, a leader that refuses them, or no worker."""
+        """Check one daemon for what still prevents tasks from running: no leader, a rejecting leader, or no worker."""
         cluster = _ask(daemon, endpoints.cluster(), ClusterView)
         status = f"{self.taskd} status"
         for problem in cluster.problems:
@@ -150,7 +150,7 @@ class Readiness:
         return None
 
     def _advice_without_leader(self, advice_of_daemon: str) -> str:
-        """The daemon's advice for a missing leader, plus how to add or name a scheduler if this machine has none."""
+        """Return the daemon's no-leader advice, plus how to add or specify a scheduler if this machine has none."""
         if "scheduler" in self.enabled_roles:
             return advice_of_daemon
         keys = load_keys(self.key_path)
@@ -159,7 +159,7 @@ class Readiness:
         return f"{advice_of_daemon}. If mDNS cannot reach it: {self._install_command(['worker'])} --join SCHEDULER"
 
     def _check_worker(self, worker: NodeView) -> Missing | None:
-        """Why this machine's worker takes no tasks, or None if it takes them."""
+        """Return why this machine's worker is not accepting tasks, or None if it is."""
         if worker.state in ("draining", "drained"):
             return Missing("the worker is drained", f"{self.taskd} node resume {shlex.quote(worker.name)}")
         if worker.state != "up":

@@ -20,7 +20,7 @@ from taskd.util.system.paths import host_name
 def lines_after_install(
     service: SystemService | UserService, request: InstallRequest, on_long_wait: Callable[[str], None]
 ) -> list[str]:
-    """Wait until the service works or it is clear what it lacks, and return the lines to print. Raises TaskdError."""
+    """Wait until the service works or its problem is clear, and return the lines to print. Raises TaskdError."""
     is_system = service.daemons.is_system
     taskd = _as_typed(request.program)
     as_owner = f"sudo {taskd}" if is_system else taskd
@@ -57,7 +57,7 @@ def lines_after_removal(roles_before: Sequence[str], roles_left: Sequence[str]) 
 
 
 def _as_typed(program: Sequence[str]) -> str:
-    """How to write this program in advice: as `taskd` if PATH leads to it, and otherwise with its full path."""
+    """Return how to write this program in advice: `taskd` if PATH resolves to it, otherwise its full path."""
     executable = executable_of(program)
     found = shutil.which("taskd")
     same = {os.path.realpath(path) for path in (executable, program[0], sys.argv[0]) if path is not None}
@@ -67,9 +67,9 @@ def _as_typed(program: Sequence[str]) -> str:
 
 
 def _first_use() -> str:
-    """The next step after installing the system service, which only members of the group `taskd` can use.
+    """Return the next step after installing the system service, which only members of the `taskd` group can use.
 
-    A user who typed sudo has just been added, which takes effect at the next login. Root may have to add someone.
+    A user who ran sudo was just added, which takes effect at the next login. Root may have to add someone.
     """
     if os.environ.get("SUDO_UID", "0") != "0":
         return "log in again, and type taskd run -- hostname"

@@ -1,4 +1,4 @@
-"""What an installation is to do, for the system service and for a user's."""
+"""The parameters of an install, for both the system service and a user service."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ class InstallRequest:
     """The options of `taskd install`.
 
     Attributes:
-        roles: The roles that start with the machine.
+        roles: The roles to enable at boot.
         program: The command that starts taskd.
-        is_now: Whether to start the roles at once too.
-        keys: The cluster key to store. None keeps the key that is there.
+        is_now: Whether to also start the roles immediately.
+        keys: The cluster key to store. None keeps the existing key.
         settings: Values to write into the settings, by `section.key`.
     """
 

@@ -1,4 +1,4 @@
-"""Changes values in a file of settings, and keeps its comments."""
+"""Edits values in a settings file, preserving its comments."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from taskd.install.steps import Steps
 
 
 def change_settings(steps: Steps, path: str, values: Mapping[str, object]) -> bool:
-    """Set values by `section.key`. A list is added to the list that is there. Returns whether the file has changed.
+    """Set values by `section.key`, and return whether the file changed. A list is merged into the existing list.
 
     Raises ConfigError, StepFailed.
     """

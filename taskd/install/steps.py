@@ -1,4 +1,4 @@
-"""The steps of an installation. Each first checks whether it is already done, and prints what it does."""
+"""Idempotent installation steps. Each checks whether it is already done, and prints what it does."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ _BOOTED = Path("/run/systemd/system")  # The path that sd_booted(3) checks.
 
 
 class StepFailed(TaskdError):
-    """A step of the installation failed. The steps before it are done; they can safely run again."""
+    """An installation step failed. The preceding steps are done, and can safely run again."""
 
     code = "step_failed"
 
 
 class Steps:
-    """Changes a machine, or a disk image below `root`. All methods can raise StepFailed.
+    """Modifies a machine, or a disk image under `root`. All methods can raise StepFailed.
 
-    `say` gets one line for each step. Unless `is_verbose`, it gets only those about things that are left to the user.
+    `log` receives one line per step. Unless `is_verbose`, it receives only the steps that are left to the user.
     """
 
     def __init__(self, root: Path, is_dry: bool, say: Callable[[str], None], *, is_verbose: bool = True) -> None:
@@ -50,7 +50,7 @@ class Steps:
             return None
 
     def write(self, name: str, text: str) -> bool:
-        """Write a file, and keep its mode and owner. Returns whether it is new or has changed."""
+        """Write a file, preserving its mode and owner. Returns whether it is new or changed."""
         path = self._path(name)
         before = self.read(name)
         if before == text:
@@ -65,7 +65,7 @@ class Steps:
         return True
 
     def link(self, path: Path, target: Path) -> None:
-        """Create or replace a symbolic link, in one step."""
+        """Atomically create or replace a symlink."""
         if path.is_symlink() and path.readlink() == target:
             self.report("keep", f"{path}: unchanged")
             return
@@ -81,7 +81,7 @@ class Steps:
         self.report("link", f"{path} to {target}")
 
     def remove(self, name: str) -> bool:
-        """Remove a file, a link or a directory. Returns whether it was there."""
+        """Remove a file, symlink or directory. Returns whether it existed."""
         path = self._path(name)
         if not path.exists() and not path.is_symlink():
             return False
@@ -127,7 +127,7 @@ def _make_writable(top: Path) -> None:
 
 
 def run_program(*command: str) -> subprocess.CompletedProcess[str]:
-    """Run a command. Raises StepFailed if it cannot start or does not end."""
+    """Run a command. Raises StepFailed if it cannot start or times out."""
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     except FileNotFoundError:
@@ -137,7 +137,7 @@ def run_program(*command: str) -> subprocess.CompletedProcess[str]:
 
 
 def is_active(*systemctl_words: str) -> bool:
-    """Whether a unit is running or starting. The words are its name, and `--user` for a unit of this user."""
+    """Whether a unit is running or starting. The arguments are its name, plus `--user` for a user unit."""
     if shutil.which("systemctl") is None:
         return False
     state = run_program("systemctl", "is-active", *systemctl_words).stdout.strip()
@@ -148,7 +148,7 @@ def _replace(path: Path, text: str) -> None:
     """Write a file atomically. An existing file keeps its owner and mode, and a new one is readable by all."""
     temporary = path.with_name(f".{path.name}.new")
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    temporary.touch(0o600)  # Settings may contain the password of a database.
+    temporary.touch(0o600)  # Settings may contain a database password.
     temporary.write_text(text)
     if path.exists():
         status = path.stat()
@@ -160,5 +160,5 @@ def _replace(path: Path, text: str) -> None:
 
 
 def _shown(name: str) -> str:
-    """A file's absolute path as the installed machine sees it, without the root of a disk image."""
+    """Return a file's absolute path as the installed machine sees it, without the disk image's root."""
     return "/" + name.lstrip("/")

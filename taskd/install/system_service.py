@@ -1,8 +1,8 @@
 """Installs and removes the system service, which all users of a machine can share.
 
-If the user who has typed sudo already runs taskd, by hand or as a user's service, the system service *takes over*
-that user's key, tasks and node ids. `user_places` are that user's directories, or None if there is nothing to take
-over. The *package* is the Debian package, and the *template* is the unit file taskd@.service.
+If the user who ran sudo already runs taskd, manually or as a user service, the system service takes over that user's
+key, tasks and node IDs. `user_directories` are that user's directories, or None if there is nothing to take over. "The
+package" is the Debian package, and "the template" is the unit file taskd@.service.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from taskd.store.obsolete_state import refuse_obsolete_state
 from taskd.transport.keyring import Keys, load_keys
 from taskd.util.system import paths
 
-GROUPS = ("taskd", "taskd-admin")  # of the user who installs the service
+GROUPS = ("taskd", "taskd-admin")  # The installing user is added to these.
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"
 _TEMPLATE = f"{_UNITS}/taskd@.service"
@@ -62,7 +62,7 @@ _SETTINGS_OF_THE_CLUSTER = ("node.cluster", "node.name", "network.listen", "netw
 
 
 class SystemService:
-    """The service on one machine, or in a disk image. `sudo_user` is the person who has typed sudo, if any."""
+    """The system service on one machine or in a disk image. `sudo_user` is the user who ran sudo, if any."""
 
     def __init__(self, steps: Steps, sudo_user: pwd.struct_passwd | None = None) -> None:
         self._steps = steps
@@ -101,11 +101,11 @@ class SystemService:
     def install(self, request: InstallRequest) -> None:
         """Write the units, settings and key, and enable the roles at boot. With `is_now`, also start them.
 
-        A cluster of the user who has typed sudo is taken over. Raises TaskdError.
+        Takes over the sudo user's cluster, if there is one. Raises TaskdError.
         """
         self.check(request)
         steps = self._steps
-        os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
+        os.umask(0o022)  # sudo preserves the user's stricter umask, but the service must be able to read these files.
         user_places = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, user_places)
         is_key_of_root = request.keys is None and user_places is None and keys is not None
@@ -138,8 +138,8 @@ class SystemService:
             self._start_daemons(request, unit_links, has_new_units=has_new_units, has_changed=has_changed)
 
     def _disable_user_service(self) -> None:
-        """Stop and disable the service of the user who has typed sudo, if there is one."""
-        if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not start it again.
+        """Stop and disable the sudo user's service, if there is one."""
+        if user_roles := self._roles_of_user_service():  # After an interruption, a reboot must not restart it.
             units = [user_unit(paths.host_name(), role) for role in STOP_ORDER if role in user_roles]
             self._run_as_user("systemctl", "--user", "disable", "--now", "--quiet", *units)
 
@@ -150,7 +150,7 @@ class SystemService:
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
 
     def _enable_roles(self, request: InstallRequest, *, has_new_units: bool) -> list[Path]:
-        """Enable the roles at boot. With the package, returns the links of the units that were already enabled."""
+        """Enable the roles at boot. With the Debian package, return the symlinks of the already enabled units."""
         steps = self._steps
         root = [f"--root={steps.root}"] if steps.is_image else []
         if not steps.is_image:
@@ -179,13 +179,13 @@ class SystemService:
         self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
-        """Remove what the installation has replaced. Call this last, because this process may run from such a copy."""
+        """Remove what the install replaced. Call this last, because this process may run from an old installation."""
         remove_unused_copies(self._steps, self.programs, request.program[0])
         if self._sudo_user is not None and os.path.isfile(takeover.user_template(takeover.places_of(self._sudo_user))):
             self._run_as_user(*request.program, "uninstall", "--role", ",".join(ROLES))
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
-        """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
+        """Remove the service. State, settings and key remain unless `is_purge`. Raises StepFailed, ConfigError."""
         self._check_permitted()
         steps = self._steps
         other_roles = [role for role in ROLES if role not in roles]
@@ -215,7 +215,7 @@ class SystemService:
         remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
 
     def _purge(self, roles: Sequence[str], other_roles_with_state: Sequence[str]) -> None:
-        """Remove the state of these roles. What all roles share goes too, unless another role still has state."""
+        """Remove the state of these roles. Shared files are removed too, unless another role still has state."""
         steps = self._steps
         if other_roles_with_state:
             for role in roles:
@@ -239,15 +239,15 @@ class SystemService:
             self._steps.run("systemctl", "daemon-reload")
 
     def enabled_roles(self) -> list[str]:
-        """The roles that start with the machine."""
+        """Return the roles that are enabled at boot."""
         return system_roles(self._steps.root)
 
     def config(self) -> settings.Config:
-        """The settings of the installed service. Raises ConfigError."""
+        """Load the installed service's settings. Raises ConfigError."""
         return settings.load(self._steps.root / CONFIG, {})
 
     def key_path(self) -> Path:
-        """Where the service reads the cluster key, or will read it. Raises ConfigError."""
+        """Return the path from which the service reads, or will read, the cluster key. Raises ConfigError."""
         is_usual = not (self._steps.root / CONFIG).exists() or self._missing_settings()
         path = Path("/", KEY) if is_usual else settings.key_path(self.config())
         return self._steps.root / path.relative_to("/")
@@ -257,14 +257,14 @@ class SystemService:
             raise ConfigError("installing the system service requires root; --dry-run shows what would be done")
         self._steps.check_systemd()
 
-    # -- The cluster of the user who has typed sudo --------------------------------------------------------------------
+    # -- Taking over the sudo user's cluster ---------------------------------------------------------------------------
 
     def _cluster_to_take_over(self, request: InstallRequest) -> paths.Places | None:
-        """The directories of the user who has typed sudo, if that user has a key and the service has never run."""
+        """Return the sudo user's directories, if that user has a key and the service has never run."""
         if self._sudo_user is None or self.enabled_roles():
             return None
         places = takeover.places_of(self._sudo_user)
-        if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may not read it.
+        if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may be unable to read it.
             return None
         places = places._replace(state=str(takeover.state_with_tasks(places, self._sudo_user.pw_uid)))
         if os.path.exists(Path(places.state, "scheduler")) and "scheduler" not in request.roles:
@@ -272,21 +272,21 @@ class SystemService:
         return places
 
     def _roles_of_user_service(self) -> list[str]:
-        """The enabled roles in the personal service of the user who has typed sudo. Empty if root cannot read them."""
+        """Return the enabled roles of the sudo user's service. Empty if root cannot read them."""
         if self._sudo_user is None:
             return []
         xdg_config = Path(takeover.places_of(self._sudo_user).config).parent
         return enabled_roles(xdg_config) if os.access(xdg_config / "systemd/user", os.R_OK) else []
 
     def _run_as_user(self, *command: str) -> None:
-        """Run a command as the user who has typed sudo, in a clean environment that reaches that user's systemd."""
+        """Run a command as the sudo user, in a clean environment that can reach that user's systemd."""
         user = self._sudo_user
         assert user is not None
         variables = (f"HOME={user.pw_dir}", f"XDG_RUNTIME_DIR=/run/user/{user.pw_uid}", f"PATH={os.defpath}")
         self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
     def _checked_keys(self, request: InstallRequest, user_places: paths.Places | None) -> Keys | None:
-        """Choose the key to store: from the request, else from the user, else one that root has imported, else None.
+        """Choose the key to store: from the request, else from the user, else one that root imported, else None.
 
         Raises ConfigError if this machine belongs to another cluster.
         """
@@ -303,7 +303,7 @@ class SystemService:
         return keys
 
     def _key_of_root(self) -> Path | None:
-        """The key file that `sudo taskd key import` wrote into /etc/taskd before the service was installed.
+        """Return the key file that `sudo taskd key import` wrote into /etc/taskd before the service was installed.
 
         None if there is no such file, or if the service already has a key.
         """
@@ -313,9 +313,9 @@ class SystemService:
         return path
 
     def _take_over(self, user_places: paths.Places, roles: Sequence[str]) -> None:
-        """Move the user's tasks and worker id to the service, and copy the settings that identify the cluster.
+        """Move the user's tasks and worker ID to the service, and copy the settings that identify the cluster.
 
-        Tokens, secrets and other settings are only reported, for the user to carry over.
+        Tokens, secrets and other settings are only reported, for the user to migrate.
         """
         steps = self._steps
         owner = None if steps.is_dry else pwd.getpwnam("taskd")
@@ -344,7 +344,7 @@ class SystemService:
     # -- Steps and checks ----------------------------------------------------------------------------------------------
 
     def _check_cluster_name(self, request: InstallRequest, user_places: paths.Places | None) -> None:
-        """Raise ConfigError if the stored state belongs to a cluster with another name than the service will use.
+        """Raise ConfigError if the stored state belongs to a different cluster name than the service will use.
 
         That name comes from the request, else from the settings that are taken over, else from the service's settings.
         """
@@ -361,10 +361,10 @@ class SystemService:
             refuse_other_cluster(Path(user_places.state), cluster)
 
     def _missing_settings(self) -> dict[str, str]:
-        """The setting `node.key_file`, if a hand-written settings file needs it. Otherwise empty.
+        """Return the `node.key_file` setting if a hand-written settings file needs it, else an empty dict.
 
-        By default the key lies next to the settings, where the service cannot write. So unless a readable key is
-        already there, the setting has to point into the state directory.
+        By default the key is in the settings directory, which the service cannot write to. So unless a readable key is
+        already there, the setting must point into the state directory.
         """
         config = self._steps.root / CONFIG
         key = config.with_name(paths.KEY_NAME)
@@ -374,7 +374,7 @@ class SystemService:
         return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
     def _write_units(self, program: Sequence[str]) -> bool:
-        """Write the files of the service, unless the program's package has them. Returns whether any has changed."""
+        """Write the service's files, unless the Debian package provides them. Returns whether any changed."""
         steps = self._steps
         wanted = files(program, is_package=False)
         if self._is_package_installed() and list(program) == [PROGRAM]:
@@ -385,13 +385,13 @@ class SystemService:
         return any(written)
 
     def _use_units_of_package(self, own: list[File]) -> bool:
-        """Remove the files in /etc that an installation of another taskd has left, which override the package's.
+        """Remove the files in /etc that another taskd installation left, which override the Debian package's.
 
         Returns whether there was such an installation.
         """
         steps = self._steps
         is_hidden = program_in_unit(steps.read(_TEMPLATE) or "") not in ([], [PROGRAM])
-        # The template goes last, so that a command that was interrupted here can be repeated.
+        # Remove the template last, so that an interrupted command can be rerun.
         for file in sorted(own, key=lambda file: file.path == _TEMPLATE):
             if is_hidden:
                 steps.remove(file.path)

@@ -1,4 +1,4 @@
-"""Lets a service continue the work of the daemons that a user has started, by hand or as a service of that user."""
+"""Lets a service take over from the daemons that a user started, manually or as a user service."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ STOP_TIMEOUT_S = 60.0
 
 
 def places_of(user: pwd.struct_passwd) -> paths.Places:
-    """The usual directories of another user."""
+    """Return another user's default directories."""
     return paths.places({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
 
 
 def has_other_machines(places: paths.Places) -> bool:
-    """Whether other machines share this home directory, as units or state directories of other hosts show."""
+    """Whether other machines share this home directory, judging by other hosts' units or state directories."""
     own_state = Path(places.state)
     units = Path(places.config).parent.glob("systemd/user/taskd-*@.service")
     if any(unit.name != user_unit(paths.host_name(), "") for unit in units):
@@ -40,15 +40,15 @@ def has_other_machines(places: paths.Places) -> bool:
 
 
 def user_template(places: paths.Places) -> Path:
-    """The file of the units of a user's service on this machine."""
+    """Return the path of the template unit for a user's service on this machine."""
     return Path(places.config).parent / "systemd/user" / user_unit(paths.host_name(), "")
 
 
 def state_with_tasks(places: paths.Places, uid: int) -> Path:
     """Find the state directory that holds a user's tasks.
 
-    First comes the one that the user's unit names, then the one in /var/tmp that a service with a shared home has left.
-    Both count only if the user owns them. Otherwise it is the default directory.
+    Try the one in the user's unit, then the one in /var/tmp left by a service with a shared home. Either counts only if
+    the user owns it. Fall back to the default directory.
     """
     candidates = []
     if unit_text := _text_of(user_template(places)):
@@ -65,7 +65,7 @@ def _text_of(path: Path) -> str:
 
 
 def check_idle(places: paths.Places) -> None:
-    """Raise Conflict if the daemons that use this state directory run tasks."""
+    """Raise Conflict if the daemons that use this state directory are running tasks."""
     if _daemon_pids(places) and (running := _running_tasks(places)):
         raise Conflict(
             f"your current daemon is running tasks on this machine: {running}. Try again when they have ended, or stop "
@@ -78,7 +78,7 @@ def _daemon_pids(places: paths.Places) -> set[int]:
 
 
 def stop_daemons(steps: Steps, places: paths.Places) -> None:
-    """Stop the daemons that use this state directory. Raises Conflict if they run tasks, StepFailed."""
+    """Stop the daemons that use this state directory. Raises Conflict if they are running tasks, StepFailed."""
     check_idle(places)
     for pid in _daemon_pids(places):
         steps.report("stop", f"the daemon that was started by hand (process {pid})")
@@ -87,7 +87,7 @@ def stop_daemons(steps: Steps, places: paths.Places) -> None:
 
 
 def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
-    """Bring the tasks from one state directory to another that has none. The old directory stays under another name.
+    """Move the tasks to a state directory that has none. The old directory is kept under another name.
 
     Raises StepFailed.
     """
@@ -110,7 +110,7 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
                 os.lchown(path, owner.pw_uid, owner.pw_gid)
         os.sync()
         partial.rename(new)
-        old.rename(source / f"scheduler.moved-{os.getpid()}")  # Two nodes must never start with one id.
+        old.rename(source / f"scheduler.moved-{os.getpid()}")  # Two nodes must never start with the same ID.
     except OSError as error:
         raise StepFailed(f"the tasks in {old} cannot be moved: {error}") from None
 
@@ -118,10 +118,10 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
 def move_worker_identity(
     steps: Steps, source: Path, target: Path, users: tuple[pwd.struct_passwd, pwd.struct_passwd] | None = None
 ) -> None:
-    """Move a worker's node id to another state directory, so that the cluster does not see the old worker as lost.
+    """Move a worker's node ID to another state directory, so that the cluster does not see the old worker as lost.
 
-    A caller that is root passes the owners of both directories as `users`. The files are accessed with their rights,
-    because they could have put symbolic links there. Raises StepFailed, ConfigError.
+    A root caller passes the owners of both directories as `users`. The files are accessed with their privileges,
+    because they could have planted symlinks there. Raises StepFailed, ConfigError.
     """
     old = source / "worker" / paths.IDENTITY_NAME
     new = target / "worker" / paths.IDENTITY_NAME
@@ -134,7 +134,7 @@ def move_worker_identity(
     try:
         with _acting_as(old_user):
             identity = read_private(old) or ""
-            old.unlink()  # Two nodes must never start with one id.
+            old.unlink()  # Two nodes must never start with the same ID.
         with _acting_as(new_user):
             new.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             save_private(new, identity.strip(), force=True)
@@ -143,15 +143,17 @@ def move_worker_identity(
 
 
 def delete_key(steps: Steps, user: pwd.struct_passwd, copy: Path) -> None:
-    """Delete the user's own key, which the service now has in `copy`. Otherwise each program of that user, and each
-    task that runs as that user, could act as a node. Raises StepFailed, ConfigError."""
+    """Delete the user's key, which the service now has at `service_key_path`.
+
+    Otherwise any program or task running as that user could act as a node. Raises StepFailed, ConfigError.
+    """
     places = places_of(user)
     own = Path(places.config, paths.KEY_NAME)
     if has_other_machines(places):
         steps.report("skip", f"{own}: delete it when no other machine with this home directory needs it")
     elif steps.is_dry:
         steps.report("remove", str(own))
-    elif _key_text(own) == _key_text(copy):  # The service may have got only the worker key of the same cluster.
+    elif _key_text(own) == _key_text(copy):  # The service may have received only the same cluster's worker key.
         steps.report("remove", str(own))
         try:
             with _acting_as(user):
@@ -167,7 +169,7 @@ def _key_text(path: Path) -> str:
 
 @contextmanager
 def _acting_as(user: pwd.struct_passwd | None) -> Iterator[None]:
-    """As root, have only the rights of this user inside the block."""
+    """Drop root's privileges to those of this user for the duration of the block."""
     if user is None:
         yield
         return
@@ -185,7 +187,7 @@ def _acting_as(user: pwd.struct_passwd | None) -> Iterator[None]:
 
 
 def _lock_holder(lock: Path) -> int | None:
-    """The process that has written its id into this lock, if it still has the file open."""
+    """Return the PID recorded in this lock file, if that process still has the file open."""
     try:
         pid = int(lock.read_text().partition(" ")[0])
         descriptors = list(Path(f"/proc/{pid}/fd").iterdir())
@@ -195,7 +197,7 @@ def _lock_holder(lock: Path) -> int | None:
 
 
 def _running_tasks(places: paths.Places) -> int:
-    """How many tasks the daemons of these directories are running. A daemon that cannot answer counts as 0."""
+    """Count the tasks that the daemons of these directories are running. An unresponsive daemon counts as 0."""
     running = {}
     for directory in (places.runtime, f"{places.state}/run"):
         for socket in filter(os.path.exists, (f"{directory}/{name}" for name in paths.SOCKET_NAMES)):
@@ -211,7 +213,7 @@ def _running_tasks(places: paths.Places) -> int:
 
 
 def _stop(pid: int) -> None:
-    """Send TERM to a daemon, and wait for its exit. Raises StepFailed after STOP_TIMEOUT_S."""
+    """Send SIGTERM to a daemon, and wait for it to exit. Raises StepFailed after STOP_TIMEOUT_S."""
     try:
         process = linux.pidfd_open(pid)
     except ProcessLookupError:

@@ -1,4 +1,4 @@
-"""Frees a user of the pool (user_pool.py), so that it can be lent to another owner."""
+"""Frees a pool user (user_pool.py), so that it can be leased to another owner."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import subprocess
 from taskd.errors import Conflict, Forbidden, NotFound
 from taskd.util.system.user_pool import DIRECTORY, NAMES, Leases
 
-# Directories in which every user can write. The service's private /tmp is below these.
+# World-writable directories. The service's private /tmp is under these.
 TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
 IPC_OPTIONS = {"shm": "--shmem-id", "sem": "--semaphore-id", "msg": "--queue-id"}  # of ipcrm, by table in /proc/sysvipc
 CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see worker/supervisor/cache.py
@@ -19,7 +19,7 @@ TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see worker/supervisor/private_d
 
 
 def free_user(name: str) -> None:
-    """End the lease of a user, and delete its home, kept directories, temporary files, IPC objects and cached data.
+    """End a user's lease, and delete its home, kept directories, temporary files, IPC objects and cached data.
 
     Raises TaskdError, OSError.
     """
@@ -32,11 +32,11 @@ def free_user(name: str) -> None:
     if count := len(_processes_of(uid)):
         raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait a minute")
     leases.end(name)
-    while pids := _processes_of(uid):  # A task has started in the meantime.
+    while pids := _processes_of(uid):  # A task started in the meantime.
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-    # These programs follow only the links that we name, and cope with any depth.
+    # These programs follow only the symlinks that we pass, and handle any depth.
     places = filter(os.path.isdir, (*TEMPORARY, CACHE))
     subprocess.run(["find", "-H", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
     if objects := _ipc_objects_of(uid):
@@ -63,7 +63,7 @@ def free_user(name: str) -> None:
 
 
 def _ipc_objects_of(uid: int) -> list[str]:
-    """The System V IPC objects that a user owns or has created, as options of ipcrm."""
+    """Return the System V IPC objects that a user owns or created, as ipcrm options."""
     options = []
     for table, option in IPC_OPTIONS.items():
         with contextlib.suppress(FileNotFoundError), open(f"/proc/sysvipc/{table}") as file:
@@ -74,7 +74,7 @@ def _ipc_objects_of(uid: int) -> list[str]:
 
 
 def _processes_of(uid: int) -> list[int]:
-    """The processes of a user, without zombies."""
+    """Return a user's PIDs, excluding zombies."""
     found = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:

@@ -1,6 +1,6 @@
-"""The files of the service: units, users, directories and settings, from one source for every way of installing.
+"""The service's files (units, users, directories and settings), from a single source for every install method.
 
-The sources are in taskd/systemd. They name the program /usr/bin/taskd, which is replaced by the actual path.
+The sources are in taskd/systemd. They reference the program as /usr/bin/taskd, which is replaced by the actual path.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from taskd.install.program_copies import SYSTEM_PROGRAMS
 from taskd.util.system import subprograms
 
 ROLES = ("scheduler", "worker")
-STOP_ORDER = ("worker", "scheduler")  # The files that tasks return at a stop need a leader.
+STOP_ORDER = ("worker", "scheduler")  # A stopping worker needs a leader to upload its tasks' files to.
 USERS = ("taskd", "taskd-task", "taskd-task-NN", "taskd-forward")
 CONFIG = "etc/taskd/taskd.toml"
 KEY = "var/lib/taskd/cluster.key"
@@ -30,25 +30,28 @@ DAEMON_STATE = "var/lib/taskd"
 STATE = (DAEMON_STATE, "var/lib/taskd-tasks", "var/cache/taskd")
 PROGRAM = "/usr/bin/taskd"
 
-# The settings in which a service differs from a daemon that is started by hand.
+# The settings in which a service differs from a manually started daemon.
 SETTINGS = {
     "key_file": f'"/{KEY}"',
 }
 
-# Paths that a unit cannot see: these units hide home directories and have their own /tmp.
-_HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108  # listed so that they are refused
+# Paths that a unit cannot see: these units hide home directories and have a private /tmp.
+_HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 # listed so that they are rejected
 
 
 class File(Struct, frozen=True):
-    """A file of the service: its path below the root of the machine, and its content."""
+    """One of the service's files: its path relative to the machine's root, and its content."""
 
     path: str
     text: str
 
 
 def files(program: Sequence[str], is_package: bool) -> list[File]:
-    """All files except the settings. `program`: the command that starts taskd. `is_package`: use the directories for
-    packages, not those for administrators."""
+    """Return all of the service's files except the settings.
+
+    `program` is the command that starts taskd. `is_package` selects the directories for packages instead of those for
+    administrators.
+    """
     base = "usr/lib" if is_package else "etc"
     source = resources.files("taskd") / "systemd"
     found = [
@@ -63,7 +66,7 @@ def files(program: Sequence[str], is_package: bool) -> list[File]:
 
 
 def settings_file() -> File:
-    """The settings of a service: the commented file of all settings, with the differences for a service."""
+    """Return a service's settings file: all settings commented out, except those that differ for a service."""
     lines = (resources.files("taskd") / "systemd" / "taskd.toml").read_text().splitlines()
     wanted = dict(SETTINGS)
     for number, line in enumerate(lines):
@@ -75,17 +78,17 @@ def settings_file() -> File:
 
 
 def unit(role: str) -> str:
-    """The unit of a role."""
+    """Return the system unit name for a role."""
     return f"taskd@{role}.service"
 
 
 def user_unit(host: str, role: str) -> str:
-    """The unit of a role in the service of one user. Without a role: its template."""
+    """Return the user unit name for a role, or its template for an empty role."""
     return f"taskd-{host}@{role}.service"
 
 
 def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Path) -> str:
-    """The template of the units of one user."""
+    """Render the template unit for a user service."""
     text = (resources.files("taskd") / "systemd" / "user" / "taskd@.service").read_text()
     text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _quoted(f"STATE_DIRECTORY={state}"))
     text = text.replace("OWN_DIRECTORY", _quoted(str(directory)))
@@ -93,14 +96,14 @@ def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Pa
 
 
 def state_in_user_unit(text: str) -> str:
-    """The state directory that `user_unit_text` has written into a template; empty if it names none."""
+    """Return the state directory that `user_unit_text` wrote into a template; empty if there is none."""
     found = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
     # The substitution undoes the escapes of `_quoted`.
     return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1]) if found else ""
 
 
 def program_in_unit(text: str) -> list[str]:
-    """The command that starts taskd in the template of the daemons; empty if it cannot be read."""
+    """Return the command that starts taskd in the daemons' template unit; empty if it cannot be parsed."""
     found = re.search(r"^ExecStart=(.*) start --role", text, re.MULTILINE)
     try:
         return shlex.split(found[1].replace("%%", "%").replace("$$", "$")) if found else []
@@ -119,8 +122,10 @@ def check_reachable(words: Sequence[str]) -> None:
 
 
 def check_trusted(paths: Iterable[Path]) -> None:
-    """Raise ConfigError if users other than root could replace one of these programs, because a part of the service
-    runs as root. Missing paths are skipped."""
+    """Raise ConfigError if non-root users could replace one of these programs. Missing paths are skipped.
+
+    This matters because part of the service runs as root.
+    """
     for path in paths:
         if (part := untrusted_part(path)) is not None:
             raise ConfigError(
@@ -131,7 +136,7 @@ def check_trusted(paths: Iterable[Path]) -> None:
 
 
 def untrusted_part(path: Path) -> Path | None:
-    """The path, or the directory above it, that users other than root can change. None if there is none."""
+    """Return `path` or its nearest ancestor that non-root users can modify, or None if there is none."""
     for part in (path, *path.parents):
         try:
             status = part.stat()
@@ -145,10 +150,10 @@ def untrusted_part(path: Path) -> Path | None:
 
 
 def _isolated(program: Sequence[str]) -> Sequence[str]:
-    """The command for the units: `program`, or its isolated form if it runs from this ordinary Python environment.
+    """Return the command for the units: `program`, or its isolated form if it runs from this Python environment.
 
-    An administrator may later add an editable package to such an environment. Isolation keeps that code from running as
-    root or reading the cluster key. The executable and the copies of taskd do not need it.
+    An administrator may later add an editable package to such an environment. Isolation prevents that code from running
+    as root or reading the cluster key. The standalone executable and managed installations do not need it.
     """
     path = Path(program[0])
     directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.
@@ -160,7 +165,7 @@ def _isolated(program: Sequence[str]) -> Sequence[str]:
 
 
 def _units(source: Traversable) -> list[tuple[str, str]]:
-    """The relative path and the text of each unit file and drop-in in `source`, sorted."""
+    """Return the relative path and text of each unit file and drop-in in `source`, sorted."""
     found = []
     for child in source.iterdir():
         if child.is_dir() and child.name.endswith(".d"):
@@ -171,7 +176,7 @@ def _units(source: Traversable) -> list[tuple[str, str]]:
 
 
 def _quoted(word: str) -> str:
-    """Quote one word for a systemd unit file, escaping specifiers (%) and variables ($)."""
+    """Quote one argument for a systemd unit file, escaping specifiers (%) and variables ($)."""
     escaped = word.replace("\\", "\\\\").replace("%", "%%").replace("$", "$$").replace('"', '\\"')
     is_plain = word != "" and escaped == word and set(word).isdisjoint(" \t'")
     return word if is_plain else f'"{escaped}"'

@@ -1,6 +1,6 @@
-"""Installs and removes taskd as a service of one user (`systemctl --user`), which needs no root.
+"""Installs and removes taskd as a user service (`systemctl --user`), which does not need root.
 
-The service has the settings and the key of a daemon that this user starts by hand. It also has the same state
+The service uses the same settings and key as a daemon that this user starts manually. It also uses the same state
 directory, unless the home directory is on a network file system.
 """
 
@@ -38,12 +38,12 @@ LIMITS = "all tasks run as this user, no other user can submit there, and CPU ti
 
 
 class UserService:
-    """The service of the user of this process.
+    """The current user's service.
 
     Args:
-        steps: Carries out the changes.
-        directory: A directory of this user on a local disk, for the program.
-        is_home_shared: Whether other machines may have the same home directory. Then the state is in `directory` too.
+        steps: Applies the changes.
+        directory: A directory for the program, owned by this user and on a local disk.
+        is_home_shared: Whether other machines may share the home directory. If so, the state is in `directory` too.
     """
 
     def __init__(self, steps: Steps, directory: Path, *, is_home_shared: bool) -> None:
@@ -88,7 +88,7 @@ class UserService:
     def install(self, request: InstallRequest) -> None:
         """Write the unit, settings and key, and enable the roles at boot. With `is_now`, also start them.
 
-        Daemons that the user has started by hand are taken over. Raises TaskdError.
+        Daemons that the user started manually are taken over. Raises TaskdError.
         """
         self.check(request)
         steps = self._steps
@@ -118,11 +118,11 @@ class UserService:
             self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
-        """Remove what the installation has replaced."""
+        """Remove what the install replaced."""
         remove_unused_copies(self._steps, self.programs, request.program[0])
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
-        """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
+        """Remove the service. State, settings and key remain unless `is_purge`. Raises StepFailed, ConfigError."""
         steps = self._steps
         steps.check_systemd()
         others = [role for role in enabled_roles(self._xdg_config) if role not in roles]
@@ -145,16 +145,16 @@ class UserService:
         remove_copies(steps, self.programs, user_command())
 
     def enabled_roles(self) -> list[str]:
-        """The roles that start with the machine."""
+        """Return the roles that are enabled at boot."""
         return enabled_roles(self._xdg_config)
 
     def config(self) -> settings.Config:
-        """The settings of the service, which does not get the variables of this shell. Raises ConfigError."""
+        """Load the service's settings, ignoring this shell's variables as the service does. Raises ConfigError."""
         environ = {name: value for name, value in os.environ.items() if not name.startswith("TASKD_")}
         return settings.load(None, environ)
 
     def key_path(self) -> Path:
-        """Where the service reads the cluster key. Raises ConfigError."""
+        """Return the path from which the service reads the cluster key. Raises ConfigError."""
         return settings.key_path(self.config())
 
     def _purge(self, roles: Sequence[str]) -> None:
@@ -182,7 +182,7 @@ class UserService:
                 raise ConfigError(f"{self._directory} belongs to another user: ask an administrator to remove it")
 
     def _enable_lingering(self) -> None:
-        """Enable lingering, and wait until this user's systemd answers. Raises ConfigError.
+        """Enable lingering, and wait until this user's systemd responds. Raises ConfigError.
 
         Without lingering, systemd stops the service when the user logs out.
         """
@@ -206,7 +206,7 @@ class UserService:
         return any(self.daemons.is_running(role) for role in ROLES)
 
     def _take_over(self) -> None:
-        """Stop the daemons that were started by hand, and move their state if the service keeps it elsewhere."""
+        """Stop the manually started daemons, and move their state if the service keeps it elsewhere."""
         by_hand = Path(self._places.state)
         takeover.stop_daemons(self._steps, self._places)
         takeover.move_scheduler(self._steps, by_hand, self._state)
@@ -214,12 +214,12 @@ class UserService:
 
 
 def enabled_roles(xdg_config: Path) -> list[str]:
-    """The roles of a user's service on this machine. `xdg_config` is that user's ~/.config."""
+    """Return the roles of a user's service on this machine. `xdg_config` is that user's ~/.config."""
     return [role for role in ROLES if (xdg_config / "systemd/user/default.target.wants" / _unit(role)).is_symlink()]
 
 
 def _use_own_session() -> None:
-    """Let systemctl find this user's systemd. After `su`, the variable is missing, or belongs to the earlier user."""
+    """Set XDG_RUNTIME_DIR so that systemctl finds this user's systemd. After `su`, it is missing or stale."""
     directory = os.environ.get("XDG_RUNTIME_DIR", "")
     if not os.path.isdir(directory) or os.stat(directory).st_uid != os.geteuid():
         os.environ["XDG_RUNTIME_DIR"] = f"/run/user/{os.geteuid()}"

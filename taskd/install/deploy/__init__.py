@@ -1,5 +1,5 @@
-"""Installs, upgrades and removes taskd on other machines, with the user's own ssh. It runs only in the command line.
+"""Installs, upgrades and removes taskd on other machines using the user's ssh. Used only by the CLI.
 
-Each operation first looks at all machines (machine_facts.py), and then runs taskd's own commands on them. Each can
-be repeated: they continue where an interruption or a failure has left a machine.
+Each operation first surveys all machines (machine_facts.py), and then runs taskd commands on them. Operations are
+idempotent: rerunning one continues from where an interruption or failure left a machine.
 """

@@ -1,4 +1,4 @@
-"""`taskd node add`: installs the service on other machines, and runs a task on each."""
+"""`taskd node add`: installs the service on other machines, and runs a test task on each."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ _TRUST = (
 
 
 class Addition:
-    """One run of the command. Raises TaskdError if this machine cannot add others.
+    """One run of `taskd node add`. Raises TaskdError if this machine cannot add others.
 
     Args:
-        fleet: Gets the machines, and their failures.
-        roles: The roles that they get, in addition to those that they have.
-        join: The addresses of a scheduler for them. If empty, those of this machine.
+        fleet: Collects the machines and their failures.
+        roles: The roles to add to those that the machines already have.
+        join: The scheduler addresses for them to join. If empty, this machine's addresses.
     """
 
     def __init__(self, fleet: Fleet, roles: Sequence[str], join: Sequence[str]) -> None:
@@ -108,7 +108,7 @@ class Addition:
     def _advise_on_colleagues(self) -> None:
         """Print the command that lets the other members of this machine's group `taskd` submit on the new machines.
 
-        Each machine has its own group, and the installation has added only the user who logged in.
+        Each machine has its own group, and the installation added only the user who logged in.
         """
         shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
         colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
@@ -116,7 +116,7 @@ class Addition:
             command = socket_group.command_to_add(colleagues)
             self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, type there: {command}")
 
-    # -- Looking -------------------------------------------------------------------------------------------------------
+    # -- Planning ------------------------------------------------------------------------------------------------------
 
     def _check_and_plan(self, machine: ManagedMachine, names: Counter[str]) -> None:
         """Raise MachineFailed if a machine cannot be added. Otherwise record which bundle it needs, if any.
@@ -137,7 +137,7 @@ class Addition:
         self._bundles[machine] = machine.bundle_for(self._program)
 
     def _row(self, machine: ManagedMachine) -> list[str]:
-        """The machine's row in the table that shows the plan: see _COLUMNS."""
+        """Return the machine's row in the plan table; see _COLUMNS."""
         facts = machine.facts
         is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
@@ -156,10 +156,10 @@ class Addition:
         ]
 
     def _ask_about_trust(self) -> None:
-        """Ask whether machines with both roles in a user's service may run tasks that were submitted on workers.
+        """Ask whether machines with both roles in a user service may run tasks that were submitted on workers.
 
-        Tasks there can read the scheduler key, so by default such a worker refuses them. If the user agrees, these
-        machines get `task_user = "self"`. That includes this machine, when the first other one is added.
+        Tasks there can read the scheduler key, so by default such a worker rejects them. If the user agrees, these
+        machines get `task_user = "self"`. That includes this machine when the first other machine is added.
         """
         here = self._local_machine
         machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
@@ -180,18 +180,18 @@ class Addition:
             here.install(here.program, ["worker"], "--task-user=self", "--now")
 
     def _gets_both_roles(self, machine: ManagedMachine) -> bool:
-        """Whether a machine will be both a scheduler and a worker, and is not yet."""
+        """Whether this run makes a machine both a scheduler and a worker."""
         both = list(ROLES)
         return self._roles_of(machine) == both and machine.roles != both
 
     def _roles_of(self, machine: ManagedMachine) -> list[str]:
-        """The roles that a machine will have: the requested ones, and those that it already has."""
+        """Return the roles that a machine will have: the requested ones plus those that it already has."""
         return [role for role in ROLES if role in self._roles or role in machine.roles]
 
     def _key_role(self, machine: ManagedMachine) -> str:
-        """Which key a machine gets: that of a scheduler only if the user has given it that role, now or earlier.
+        """Return which key a machine gets: the scheduler key only if the user assigned it that role, now or earlier.
 
-        The roles that the machine reports do not count, because a task there could forge them.
+        The roles that the machine reports are not trusted, because a task there could forge them.
         """
         before = self._added_before.get(machine.label)
         was_scheduler = before is not None and before.is_scheduler
@@ -200,9 +200,9 @@ class Addition:
         return "worker"
 
     def _addresses_for(self, machine: ManagedMachine) -> list[str]:
-        """The addresses at which a machine can reach our scheduler, for networks where mDNS does not work.
+        """Return the addresses at which a machine can reach our scheduler, for networks where mDNS does not work.
 
-        These are our IP address, and before it our host name if that machine resolves it to a non-loopback address.
+        These are our IP address, preceded by our host name if that machine resolves it to a non-loopback address.
         """
         hosts = [_own_address(machine.facts.connection)]
         with suppress(ValueError):
@@ -213,7 +213,7 @@ class Addition:
         port = port if port.isdecimal() else str(settings.PORT_DEFAULT)
         return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts if host]
 
-    # -- Changing ------------------------------------------------------------------------------------------------------
+    # -- Installation --------------------------------------------------------------------------------------------------
 
     def _install(self, machine: ManagedMachine) -> None:
         """Copy taskd to a machine if necessary, and install and start its service with the cluster key."""
@@ -232,7 +232,7 @@ class Addition:
         return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._roles_of(it))
 
     def _verify(self, machine: ManagedMachine) -> None:
-        """Check that a machine has joined, run a trial task if its worker is idle, and report it as ready."""
+        """Check that a machine has joined, run a test task if its worker is idle, and report it as ready."""
         nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
         if not all(nodes.values()):
             addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
@@ -254,7 +254,7 @@ class Addition:
             self._console.warn(f"{machine.label}: its clock is off by {offset_s:+.0f} s: sudo timedatectl set-ntp true")
 
     def _run_trial_task(self, machine: ManagedMachine) -> None:
-        """Run `true` as a task on this machine. Raises MachineFailed, with the end of the machine's log."""
+        """Run `true` as a task on this machine. Raises MachineFailed, with the tail of the machine's log."""
         limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
         where = f"--constraint=node={machine.node_name}"
         try:
@@ -263,17 +263,17 @@ class Addition:
             raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
 
     def _undo(self, machines: list[ManagedMachine]) -> None:
-        """Remove what this run has brought to machines that failed. Their earlier service and data stay."""
+        """Remove what this run installed on machines that failed. Their preexisting service and data remain."""
         undone: set[str] = set()
 
         def undo(machine: ManagedMachine) -> None:
-            """Remove the new service or the unused copy of taskd from one machine, unless it may be in use."""
+            """Remove the new service or the unused taskd installation from one machine, unless it may be in use."""
             is_connected = any(connected_node(self._nodes, machine.node_name, role) for role in ROLES)
-            # Without nodes, the cluster has not answered, so we assume that the machine has joined.
+            # No nodes means that the cluster did not respond, so assume that the machine joined.
             has_joined = not self._nodes or is_connected
             had_service = bool(machine.roles)
             if machine in self._installed and (had_service or has_joined):
-                return  # Its worker may be running tasks, and its scheduler may have the only copy of some.
+                return  # Its worker may be running tasks, and its scheduler may hold the only replica of some.
             if had_service and machine.label in self._added_before:
                 return
             if machine.program and not had_service:
@@ -288,7 +288,7 @@ class Addition:
 
 
 def _settings_of(here: ManagedMachine) -> dict[str, Any]:
-    """The settings of this machine, by `section.key`. Only root may be able to read those of the system service."""
+    """Return this machine's settings by `section.key`. The system service's may be readable only by root."""
     if here.scope == "system":
         found: dict[str, Any] = json.loads(here.taskd("config", "show", "--json"))
         return found
@@ -298,9 +298,9 @@ def _settings_of(here: ManagedMachine) -> dict[str, Any]:
 
 
 def _own_address(ssh_connection: str) -> str:
-    """Our IP address on the route to a machine, given its variable SSH_CONNECTION. Empty if it is unknown.
+    """Return our IP address on the route to a machine, given its SSH_CONNECTION variable, or "" if unknown.
 
-    The client address in that variable is not used, because it may be that of a jump host.
+    The client address in that variable is not used, because it may belong to a jump host.
     """
     with suppress(OSError, IndexError):
         machine_address = ssh_connection.split()[2]
@@ -311,7 +311,7 @@ def _own_address(ssh_connection: str) -> str:
 
 
 def _amount_text(amount: float, what: str) -> str:
-    """An amount with its noun, in the singular or the plural. Empty for 0."""
+    """Format an amount with its singular or plural noun. Empty for 0."""
     if not amount:
         return ""
     noun = what if amount == 1 else f"{what}s"

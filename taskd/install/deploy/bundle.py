@@ -1,4 +1,4 @@
-"""Assembles what a machine needs that cannot run a plain copy of this taskd: a Python, and wheels for its processor.
+"""Assembles a bundle (a Python plus wheels) for machines that cannot run this taskd installation as is.
 
 See docs/decisions/0041-deployment-over-ssh.md.
 """
@@ -24,15 +24,15 @@ _ERROR_LINES_MAX = 4
 
 
 def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, Path]:
-    """Download into an empty directory. Returns the directories and files of the bundle, by their names in it.
+    """Download a bundle into an empty directory, and return its files and directories by their name in the bundle.
 
     Args:
-        directory: Has to stay until the files have been read.
-        processor: One of PROCESSORS.
+        directory: Must exist until the files have been read.
+        architecture: One of ARCHITECTURES.
         pins: All packages except taskd, such as "click==8.1.7".
 
     Raises:
-        MachineFailed: uv cannot get the Python or a wheel.
+        MachineFailed: uv cannot download the Python or a wheel.
     """
     python = _own_python(processor) or _download_python(directory / "pythons", processor)
     packages = directory / "packages"
@@ -50,14 +50,14 @@ def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, 
 
 
 def _uv_python_name(processor: str, version: str) -> str:
-    """uv's name for a Python, and for its directory."""
+    """Return uv's name for a Python build, which is also its directory name."""
     return f"cpython-{version}-linux-{processor}-gnu"
 
 
 def _own_python(processor: str) -> Path | None:
-    """The directory of the running Python, if it can go into a bundle for this processor. Otherwise None.
+    """Return the running Python's directory if it can go into a bundle for this architecture, else None.
 
-    Only a standalone build can: one that uv has downloaded, or one that came in a bundle.
+    Only a standalone build can: one that uv downloaded, or one that came in a bundle.
     """
     directory = Path(sys.base_prefix).resolve()
     is_bundled = directory == Path(sys.prefix, BUNDLED_PYTHON).resolve() and processor == os.uname().machine
@@ -74,9 +74,9 @@ def _download_python(directory: Path, processor: str) -> Path:
 
 
 def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
-    """Run uv to download `what`. Raises MachineFailed, with the advice to name a mirror in uv's `setting`.
+    """Run uv to download something. Raises MachineFailed, advising to configure a mirror in uv's `setting`.
 
-    uv runs in /, because it reads settings from all parent directories, where another user could have put some.
+    uv runs in /, because it reads settings from all parent directories, where another user could have planted some.
     """
     try:
         done = subprocess.run(

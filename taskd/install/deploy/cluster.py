@@ -1,4 +1,4 @@
-"""Asks the cluster through the taskd of this machine's service, which may need sudo and have another version."""
+"""Queries the cluster through the local service's taskd, which may need sudo and be a different version."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Node = dict[str, Any]
 
 
 def list_nodes(here: ManagedMachine) -> list[Node]:
-    """All nodes that the cluster remembers. Raises MachineFailed."""
+    """Return all nodes known to the cluster. Raises MachineFailed."""
     return [json.loads(line) for line in here.taskd("node", "list", "--json").splitlines()]
 
 
@@ -32,7 +32,9 @@ def connected_node(nodes: list[Node], name: str, role: str) -> Node | None:
 
 
 def wait_for_nodes(here: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float) -> list[Node]:
-    """The nodes when they satisfy a condition, or when the time is up. There are none while no scheduler leads."""
+    """Poll the nodes until they satisfy `is_done` or the timeout expires. The list is empty while there is no
+    leader.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         try:

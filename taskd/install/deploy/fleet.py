@@ -1,4 +1,4 @@
-"""The machines of one operation: connects to them, works on all at once, and keeps the failure of each."""
+"""The machines of one operation: connects to them, runs steps on them in parallel, and tracks their failures."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ Item = TypeVar("Item")
 
 
 class Console(Protocol):
-    """The user of the command."""
+    """The interface to the user who runs the command."""
 
     @property
     def is_interactive(self) -> bool:
-        """Whether the user can answer questions."""
+        """Whether the user can answer prompts."""
 
     def say(self, line: str) -> None: ...
 
@@ -40,12 +40,12 @@ class Console(Protocol):
 
 
 class Fleet:
-    """This machine, and the others.
+    """The local machine and the remote machines of one operation.
 
     Attributes:
-        here: This machine.
-        machines: The other machines that have not failed.
-        failures: Why a machine has failed, by its label.
+        local_machine: This machine.
+        machines: The remote machines that have not failed.
+        failures: Why each machine failed, by label.
     """
 
     def __init__(self, console: Console, control_directory: Path) -> None:
@@ -62,7 +62,7 @@ class Fleet:
     def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
         """Log in to machines and survey them in parallel. Each ends up in `machines` or in `failures`.
 
-        Logins that need an answer from the user are then repeated one by one. Raises ConfigError.
+        Logins that need user input are then retried one at a time. Raises ConfigError.
         """
         shells = {name: MachineShell(_checked_destination(name), self._control_directory) for name in destinations}
         self._shells += shells.values()
@@ -86,16 +86,18 @@ class Fleet:
         self._get_sudo([machine for machine in self.machines if _needs_password(machine)])
 
     def each(self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None) -> None:
-        """Run a step on these machines, by default on all others. A machine on which it fails is left out from now."""
+        """Run a step on these machines (default: all remote ones). A machine where it fails is excluded from
+        then on.
+        """
         for machine, error in in_parallel(list(self.machines if machines is None else machines), step).items():
             self.failures.setdefault(machine.label, error)
             if machine in self.machines:
                 self.machines.remove(machine)
 
     def assemble_bundles(self, program: Program, bundles: Mapping[ManagedMachine, str]) -> None:
-        """Build one bundle for each processor that is needed. A machine fails if its bundle cannot be built.
+        """Build one bundle per required architecture. A machine fails if its bundle cannot be built.
 
-        `bundles` maps each machine to its processor, or to "" if it needs no bundle. `program` caches the archives.
+        `bundles` maps each machine to its architecture, or to "" if it needs no bundle. `program` caches the archives.
         """
         for processor in sorted(set(filter(None, bundles.values()))):
             machines = [machine for machine, wanted in bundles.items() if wanted == processor]
@@ -110,8 +112,8 @@ class Fleet:
         in_parallel(self._shells, MachineShell.close)
 
     def _get_sudo(self, machines: list[ManagedMachine]) -> None:
-        """Ask for one password for all these machines, and then for the password of each machine that refuses it."""
-        if not self.console.is_interactive:  # Nobody can answer, so `_ask_password` fails each machine with advice.
+        """Prompt for one sudo password for all these machines, and then separately for each machine that rejects it."""
+        if not self.console.is_interactive:  # Without a terminal, `_prompt_password` fails each machine with advice.
             self.each(lambda machine: self._ask_password([machine]), machines)
             return
         refusing = machines
@@ -123,7 +125,7 @@ class Fleet:
         self.each(lambda machine: machine.run("true"), refusing)
 
     def _ask_password(self, machines: list[ManagedMachine]) -> None:
-        """Ask for one sudo password, naming all machines that will get it. Raises MachineFailed without a terminal."""
+        """Prompt for one sudo password, listing the machines that get it. Raises MachineFailed without a terminal."""
         names = ", ".join(machine.label for machine in machines)
         if not self.console.is_interactive:
             advice = "type the command at a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
@@ -135,11 +137,11 @@ class Fleet:
 
 @contextmanager
 def opened_fleet(console: Console) -> Iterator[Fleet]:
-    """A Fleet whose ssh connections are closed at the end of the block.
+    """Yield a Fleet whose ssh connections are closed on exit.
 
-    Raises MachineFailed if this machine's service needs sudo, and that is not available.
+    Raises MachineFailed if this machine's service needs sudo and sudo is not available.
     """
-    with TemporaryDirectory(prefix="taskd-ssh-", dir="/tmp") as directory:  # The path of a socket must be short.
+    with TemporaryDirectory(prefix="taskd-ssh-", dir="/tmp") as directory:  # Socket paths must be short.
         fleet = Fleet(console, Path(directory))
         try:
             yield fleet
@@ -157,7 +159,7 @@ def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item,
             return error
         return None
 
-    # Unlike those of a ThreadPoolExecutor, these threads do not delay the exit after Ctrl-C.
+    # Unlike a ThreadPoolExecutor's threads, these do not delay exit after Ctrl-C.
     with ThreadPool(max(1, min(AT_ONCE, len(items)))) as pool:
         errors = pool.map(attempt, items, chunksize=1)
     return {item: error for item, error in zip(items, errors, strict=True) if error is not None}

@@ -1,7 +1,7 @@
-"""Finds the packages that the configured handlers import, and that a copy of taskd would lack.
+"""Finds the packages that the configured handlers import but a copied taskd installation would not have.
 
-The source is only read. It may belong to another user than the one who installs, often root, and its import may need
-variables that only the service has. So modules that are imported by a computed name are not found.
+The source is parsed, never imported. It may belong to a different user than the installer (often root), and importing
+it may need variables that only the service has. Dynamically imported modules are therefore not found.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from taskd.util.formats.limits import HANDLER_ENTRY_POINTS
 
 
 def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[str]) -> list[str]:
-    """The top-level modules that handlers can import in this environment, but not in a copy.
+    """Return the top-level modules that handlers can import in this environment, but not in a copied installation.
 
     Args:
         modules: [worker] handlers. The entry points of installed packages are added.
         path: [worker] handler_path.
-        copied: The names of the top-level modules of the copy.
+        copied: The top-level module names in the copied installation.
     """
     installed = [entry_point.module for entry_point in importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS)]
     lacking = _imported_from_elsewhere([*modules, *installed], path) - {*copied, *sys.stdlib_module_names, "__main__"}
@@ -32,7 +32,7 @@ def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[s
 
 
 def requirements_of(modules: Iterable[str]) -> list[str]:
-    """What `pip install` needs to install these top-level modules as they are here: versions, or directories."""
+    """Return the `pip install` arguments (versions or directories) that reproduce these top-level modules."""
     # An editable installation may list no modules.
     by_module = {**importlib.metadata.packages_distributions(), "taskd": ["taskd-cluster"]}
     names = dict.fromkeys(name for module in modules for name in by_module.get(module, [module]))
@@ -40,7 +40,7 @@ def requirements_of(modules: Iterable[str]) -> list[str]:
 
 
 def _requirement(name: str) -> str:
-    """The argument for `pip install` that gives this package: its local source, `name==version`, or only its name."""
+    """Return the `pip install` argument for this package: its local source, `name==version`, or just its name."""
     candidates = importlib.metadata.distributions(name=name)
     distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
     if distribution is None:
@@ -50,7 +50,7 @@ def _requirement(name: str) -> str:
 
 
 def _imported_from_elsewhere(modules: list[str], path: Sequence[str]) -> set[str]:
-    """Follow the imports through the files in `path`. Returns the top-level names that are not there."""
+    """Follow imports through the files in `path`, and return the top-level names that are not found there."""
     elsewhere = set()
     seen = set()
     while modules:
@@ -77,7 +77,7 @@ def _is_readable_file(path: Path) -> bool:
 
 
 def _imports_of(file: Path, package: str) -> Iterator[str]:
-    """The absolute names that a file imports anywhere, also in functions. Some of them are not modules."""
+    """Yield the absolute names that a file imports anywhere, including in functions. Some are not modules."""
     try:
         tree = ast.parse(file.read_bytes())
     except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):

@@ -1,6 +1,6 @@
-"""The machines that this user has added from here, by their destination for ssh.
+"""The machines that this user added from here, by ssh destination.
 
-It is a local file and not data of the cluster, because only this user's ssh configuration can reach them.
+This is a local file rather than cluster data, because only this user's ssh configuration can reach them.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from taskd.util.system.private_files import read_private, save_private
 
 
 class AddedMachine(Struct, frozen=True):
-    """What the user has decided about a machine. The machine's own word does not count, because a task may run there.
+    """What the user decided about a machine. The machine's own claims are not trusted, because tasks run there.
 
     Attributes:
         name: The name of its nodes.
         is_scheduler: Whether it may have the scheduler key.
-        scope: The service that it was given. Only a machine with the system service may get a password for sudo.
+        scope: The service that it was given. Only a machine with the system service may be sent a sudo password.
     """
 
     name: str
@@ -36,7 +36,7 @@ def inventory_path() -> Path:
 
 
 def read_inventory() -> dict[str, AddedMachine]:
-    """The added machines by their ssh destination; empty if there is no file yet. Raises ConfigError."""
+    """Return the added machines by ssh destination; empty if there is no file yet. Raises ConfigError."""
     try:
         return msgspec.json.decode(read_private(inventory_path()) or "{}", type=dict[str, AddedMachine])
     except msgspec.DecodeError as error:

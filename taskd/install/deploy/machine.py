@@ -1,7 +1,7 @@
-"""One machine, and the steps that adding, upgrading and removing have in common.
+"""One machine, and the steps shared by add, upgrade and remove.
 
-A *copy* is a directory with the running taskd that we have unpacked on a machine (program.py). A *bundle* is a copy
-that includes a Python (bundle.py). A machine's *own program* is a taskd that was installed in any other way.
+A managed installation is a directory that we unpacked the running taskd into (program.py). A bundle is one that also
+includes a Python (bundle.py). A preexisting installation is a taskd that was installed in any other way.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from taskd.util.system.subprograms import own_command
 from taskd.version import VERSION
 
 SYSTEMD_MIN = 247
-FREE_BYTES_MIN = 300 << 20  # beyond the program: for its bytecode, and for a daemon to start
-# In /var/tmp, another user could have put a program under our name.
+FREE_BYTES_MIN = 300 << 20  # in addition to the program: for its bytecode, and for a daemon to start
+# In /var/tmp, another user could have planted a program under our name.
 _OWN_DIRECTORY = """
 mkdir -m 700 "$directory" 2>/dev/null
 if [ -L "$directory" ] || [ ! -O "$directory" ]; then echo "$directory belongs to another user" >&2; exit 1; fi
@@ -34,11 +34,11 @@ class ManagedMachine:
     """A machine that was reached and surveyed. The constructor and all steps can raise MachineFailed.
 
     Args:
-        added_scope: The scope in the inventory, if the machine is there. The machine must still have that scope.
+        added_scope: The machine's scope in the inventory, if it is listed. The machine must still have that scope.
 
     Attributes:
         scope: The service that the machine has, or else the one that it would get.
-        roles: The roles of the service that it has.
+        roles: The roles of its existing service.
         program: The command that starts taskd there; empty if there is none.
     """
 
@@ -65,7 +65,7 @@ class ManagedMachine:
 
     @property
     def label(self) -> str:
-        """The name that the user has typed."""
+        """The name that the user specified for the machine."""
         return self.shell.destination or self.facts.host
 
     @property
@@ -74,12 +74,12 @@ class ManagedMachine:
 
     @property
     def programs(self) -> str:
-        """The directory for the copies of taskd."""
+        """The directory that holds the managed installations."""
         return str(SYSTEM_PROGRAMS) if self.scope == "system" else f"{self.facts.user_directory}/programs"
 
     @property
     def python(self) -> str:
-        """The Python that would run a copy there; empty if there is none.
+        """The Python that would run a managed installation there; empty if there is none.
 
         The system service cannot use one in a home directory. This machine's user service uses the running Python.
         """
@@ -95,21 +95,21 @@ class ManagedMachine:
 
     @property
     def has_own_program(self) -> bool:
-        """Whether its service runs a taskd that is not a copy, such as the Debian package. That is never replaced."""
+        """Whether its service runs an unmanaged taskd, such as the Debian package. That is never replaced."""
         return bool(self.facts.program) and not self.program[0].startswith(f"{self.programs}/")
 
     def runs(self, program: Program) -> bool:
-        """Whether all its daemons are running from a copy of this program."""
+        """Whether all its daemons are running from a managed installation of this program."""
         commands = {"scheduler": self.facts.scheduler_command, "worker": self.facts.worker_command}
         return all(f"{self.programs}/{program.name}/" in commands[role] for role in self.roles)
 
     def check_installed(self) -> None:
-        """Raises MachineFailed if the machine has no service."""
+        """Raise MachineFailed if the machine has no service."""
         if not self.roles:
             raise MachineFailed(f"taskd is not installed there: type `taskd node add {self.label}`, or `node remove`")
 
     def check_fit(self, program: Program) -> None:
-        """Raises MachineFailed if the program cannot become the service of this machine."""
+        """Raise MachineFailed if the program cannot be installed as this machine's service."""
         facts = self.facts
         if facts.system != "Linux":
             raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
@@ -125,11 +125,13 @@ class ManagedMachine:
             self.check_room_for(program)
 
     def bundle_for(self, program: Program) -> str:
-        """The processor whose bundle it gets; empty if it gets a plain copy or nothing. Raises MachineFailed."""
+        """Return the architecture of the bundle that the machine needs, or "" if it needs none. Raises
+        MachineFailed.
+        """
         return "" if self.has_own_program or self._has_copy(program) else program.bundle_for(self.facts, self.python)
 
     def check_room_for(self, program: Program) -> None:
-        """Raises MachineFailed if a copy would not fit, or would not run."""
+        """Raise MachineFailed if an installation of the program would not fit on the disk, or would not run."""
         if self._has_copy(program):
             return
         needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
@@ -139,11 +141,11 @@ class ManagedMachine:
     # -- Steps ---------------------------------------------------------------------------------------------------------
 
     def command_of(self, program: Program) -> str:
-        """The path that starts a copy of the program."""
+        """Return the path of the executable in the program's managed installation."""
         return f"{self.programs}/{program.name}/taskd"
 
     def copy(self, program: Program) -> str:
-        """Make a copy of the program, unless there is one. Returns the path that starts it."""
+        """Copy the program to the machine unless it is already there, and return the path of its executable."""
         if not self._has_copy(program):
             processor = program.bundle_for(self.facts, self.python)
             script = program.unpack_script(self.programs, self.python, is_bundle=bool(processor))
@@ -151,17 +153,17 @@ class ManagedMachine:
         return self.command_of(program)
 
     def provide(self, program: Program) -> list[str]:
-        """Copy taskd to the machine unless it has its own program, and return the command that starts it."""
+        """Copy taskd to the machine unless it has a preexisting installation, and return the command that starts it."""
         return self.program if self.has_own_program else [self.copy(program)]
 
     def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:
-        """Run `taskd install` of the taskd that this command starts."""
+        """Run `taskd install` using the taskd that `command` starts."""
         self.program = command
         own_path = ["--program", command[0]] if len(command) == 1 else []
         self.taskd("install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
 
     def taskd(self, *words: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
-        """Run a command of taskd as the owner of the service, and return its output."""
+        """Run a taskd command as the service's owner, and return its output."""
         return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode(), timeout_s)
 
     def systemctl(self, verb: str, roles: Sequence[str]) -> None:
@@ -169,7 +171,7 @@ class ManagedMachine:
             self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
 
     def last_log_lines(self) -> str:
-        """The last warnings of its daemons, if they can be read."""
+        """Return the last warnings that its daemons logged, if they can be read."""
         units = [f"--unit={self._unit(role)}" for role in ("scheduler", "worker")]
         journal = ["journalctl", f"--{self.scope}", *units, "--quiet", "--output=cat", "--lines=20"]
         return self.run(f"{shlex.join(journal)} 2>/dev/null | grep -E 'warning|error|taskd:' | tail -n 2").strip()
@@ -181,7 +183,7 @@ class ManagedMachine:
         return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
 
     def _has_copy(self, program: Program) -> bool:
-        """Whether a copy is there and starts. An upgrade of the system may have removed its Python."""
+        """Whether the program is already installed and starts. An OS upgrade may have removed its Python."""
         checks = f"{shlex.quote(self.command_of(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
         if self.scope == "user" and self.facts.is_home_shared:
             checks = f"directory={shlex.quote(self.facts.user_directory)}{_OWN_DIRECTORY}{checks}"

@@ -1,4 +1,4 @@
-"""Looks at a machine before anything is changed there."""
+"""Surveys a machine before anything is changed on it."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from taskd.install.deploy.shell import MachineFailed, MachineShell
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 PYTHON = f"python{PYTHON_VERSION}"
 TIMEOUT_S = 60.0
-_PREFIX = "taskd-fact "  # The files of a login shell may print other lines.
+_PREFIX = "taskd-fact "  # A login shell's startup files may print other lines.
 
 Scope = Literal["system", "user"]
-"""Whose service it is, in the words of systemctl."""
+"""The kind of service, in systemctl's terms."""
 
 
 class Survey(Struct, frozen=True):
-    """What survey.sh has found.
+    """The facts that survey.sh collects.
 
     Attributes:
-        clock_offset_s: How far the machine's clock is ahead of ours at least; 0 if no difference can be told.
-        connection: The variable SSH_CONNECTION: our address and port, then the machine's.
-        caller_address: The address that the machine finds for our host name, if any.
-        user_directory: A directory of the user on a local disk.
+        clock_offset_s: A lower bound on how far the machine's clock is ahead of ours; 0 if no offset is detectable.
+        connection: The SSH_CONNECTION variable: our address and port, then the machine's.
+        caller_address: The address that our host name resolves to on the machine, if any.
+        user_directory: A directory owned by the user on a local disk.
         scope: The service that is installed, if any. `roles`, `program` and `name` describe it.
-        scheduler_command: The command line of the scheduler, if it runs. `worker_command` is the worker's.
-        has_data: Whether an earlier taskd has left settings, a key or tasks.
+        scheduler_command: The scheduler's command line, if it is running. `worker_command` is the worker's.
+        has_data: Whether an earlier taskd left settings, a key or tasks.
     """
 
     host: str
@@ -63,7 +63,7 @@ class Survey(Struct, frozen=True):
 def survey(shell: MachineShell) -> Survey:
     """Run survey.sh on a machine, and return its facts with its clock offset. Raises MachineFailed, Unreachable."""
     script = (resources.files("taskd") / "install" / "deploy" / "survey.sh").read_text()
-    # Connect first, so that the login does not blur the comparison of the clocks.
+    # Connect first, so that the login time does not skew the clock comparison.
     shell.run("true", timeout_s=TIMEOUT_S)
     before_utc = time.time()
     output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}", timeout_s=TIMEOUT_S)

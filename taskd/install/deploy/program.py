@@ -1,8 +1,8 @@
-"""Packs the taskd that is running into an archive, for machines that have no internet, git or pip.
+"""Packs the running taskd into an archive, for machines that have no internet, git or pip.
 
-The folder of the executable is packed as it is. From an installation by pip or uv, the packages of taskd and of its
-dependencies are packed; the other machine unpacks them into a virtual environment of its own Python. A machine that
-cannot run these gets a bundle instead (bundle.py).
+The executable's directory is packed as is. For a pip or uv installation, taskd and its dependencies are packed, and the
+other machine unpacks them into a virtual environment of its own Python. A machine that cannot run either gets a bundle
+instead (bundle.py).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DISTRIBUTION = "taskd-cluster"
 USE_THE_EXECUTABLE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
 _BY_HAND = "install taskd there by hand, as docs/how-to/install.md shows"
 
-# A directory gets its name only when it is complete. The variables are set by `Program.unpack_script`.
+# The directory is renamed into place only once it is complete. `Program.unpack_script` sets the variables.
 _UNPACK = """
 set -e
 umask 022
@@ -73,10 +73,10 @@ mv -T "$partial" "$programs/$name"
 
 
 class Program:
-    """This taskd, as it is copied. Raises ConfigError if it cannot be copied.
+    """The running taskd, packaged for copying to a machine. Raises ConfigError if it cannot be copied.
 
     Attributes:
-        name: The name of a copy's directory: the version, and a digest that tells two builds of one version apart.
+        name: The installation's directory name: the version, plus a digest that distinguishes builds of one version.
     """
 
     def __init__(self) -> None:
@@ -86,9 +86,9 @@ class Program:
         self._lock = threading.Lock()
 
     def bundle_for(self, machine: Survey, python: str) -> str:
-        """The processor whose bundle a machine with this Python needs; empty if it can run a plain copy.
+        """Return the architecture of the bundle that a machine with this Python needs, or "" if it needs no bundle.
 
-        Raises MachineFailed if it can run neither.
+        Raises MachineFailed if the machine can run neither this installation nor a bundle.
         """
         glibc = platform.libc_ver()[1]
         is_alike = machine.architecture == platform.machine() and _version_numbers(machine.glibc) >= _version_numbers(
@@ -112,16 +112,16 @@ class Program:
 
     @property
     def modules(self) -> set[str]:
-        """The names of the top-level modules that a copy has, besides the standard library."""
+        """The top-level module names in a copied installation, excluding the standard library."""
         names = (name.removeprefix(f"{bundle.SITE_PACKAGES}/") for name in self._files)
         return {name.partition("/")[0].partition(".")[0] for name in names}
 
     def size_bytes(self, bundle_for: str) -> int:
-        """About how much of the disk a copy takes, or the bundle for this processor."""
+        """Estimate the disk usage of an installation, or of the bundle for this architecture."""
         return bundle.SIZE_BYTES if bundle_for else sum(path.stat().st_size for path in self._files.values())
 
     def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
-        """The script that reads `archive` from its standard input, and makes a copy in the directory `programs`."""
+        """Return the script that reads `archive` from standard input and unpacks it under the `programs` directory."""
         variables = {
             "programs": programs,
             "name": self.name,
@@ -131,9 +131,9 @@ class Program:
         return "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()) + _UNPACK
 
     def archive(self, bundle_for: str = "") -> bytes:
-        """A compressed tar archive with a plain copy, or with the bundle for this processor. Raises MachineFailed.
+        """Return a compressed tar of this installation, or of the bundle for this architecture. Raises MachineFailed.
 
-        Each archive is built only once, even if several threads ask for it. A failure is cached too.
+        Each archive is built only once, even if several threads request it. A failure is cached too.
         """
         with self._lock:
             if bundle_for not in self._archives:
@@ -148,7 +148,7 @@ class Program:
             return archive
 
     def _pack_bundle(self, processor: str) -> bytes:
-        """Download a Python and the dependencies for this processor, and pack them with taskd's own files."""
+        """Download a Python and the dependencies for this architecture, and pack them with taskd's own files."""
         own = {
             name: path.resolve()
             for name, path in self._files.items()
@@ -159,7 +159,7 @@ class Program:
 
 
 def pinned_dependencies() -> list[str]:
-    """The installed packages that taskd needs, such as "click==8.1.7". Raises ConfigError."""
+    """Return pins for the installed packages that taskd needs, such as "click==8.1.7". Raises ConfigError."""
     return [f"{name}=={it.version}" for name, it in _distributions().items() if name != DISTRIBUTION]
 
 
@@ -172,7 +172,7 @@ def _pack(paths: Mapping[str, Path], *, keeps_links: bool) -> bytes:
 
 
 def _files_of_folder() -> Iterator[tuple[str, Path]]:
-    """The files of the PyInstaller build that is running, each as its name in the archive and its path."""
+    """Yield (archive name, path) for each file of the running PyInstaller build."""
     folder = Path(sys.executable).resolve().parent
     libraries = Path(getattr(sys, "_MEIPASS", "")).resolve()
     if libraries.parent != folder:
@@ -182,15 +182,16 @@ def _files_of_folder() -> Iterator[tuple[str, Path]]:
 
 
 def _files_of_packages() -> Iterator[tuple[str, Path]]:
-    """The files of taskd, uv and all dependencies, each as its name in the archive and its path."""
-    # An editable installation does not list the files of the package, and its other files lead to the checkout.
+    """Yield (archive name, path) for each file of taskd, uv and all dependencies."""
+    # An editable installation does not list the package's files, and its other files point to the checkout.
     yield from _files_below(Path(__file__).parents[2], f"{bundle.SITE_PACKAGES}/taskd")
     yield "bin/uv", Path(find_uv())
     for name, distribution in _distributions().items():
         if distribution.files is None:
             raise ConfigError(f"the package {name} has no list of files to copy; {USE_THE_EXECUTABLE}")
         for file in distribution.files:
-            # Of taskd itself only the metadata is still missing. ".." leads out of site-packages, as for scripts.
+            # For taskd itself, only the metadata remains to be added. ".." points outside site-packages, as for
+            # scripts.
             is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
             if is_wanted and path.is_file() and not _marks_as_editable(path):
@@ -200,17 +201,17 @@ def _files_of_packages() -> Iterator[tuple[str, Path]]:
 def _marks_as_editable(path: Path) -> bool:
     """Whether this file marks a package as installed with `pip install -e`.
 
-    A copy must not have it, or `taskd install` would assume that the copy imports code from the checkout.
+    A copied installation must not have it, or `taskd install` would assume that it imports code from the checkout.
     """
     return path.name == "direct_url.json" and bool(json.loads(path.read_bytes()).get("dir_info", {}).get("editable"))
 
 
 def _distributions() -> dict[str, importlib.metadata.Distribution]:
-    """taskd and all that it needs, with the driver for PostgreSQL if that is installed."""
+    """Return taskd and its transitive dependencies, including the PostgreSQL driver if it is installed."""
     found = {}
     wanted = [Requirement(f"{DISTRIBUTION}[postgres]")]
     for requirement in wanted:  # The loop also visits the items that it appends.
-        # A checkout in the working directory has metadata of another form, which is not installed.
+        # A checkout in the working directory has metadata in a different format, which is not installed.
         candidates = importlib.metadata.distributions(name=requirement.name)
         distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
         if distribution is None:
@@ -233,13 +234,13 @@ def _files_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
 
 
 def _digest(files: dict[str, Path]) -> str:
-    """A short hash that identifies this build.
+    """Return a short hash that identifies this build.
 
-    It covers the content of taskd's own files, and the names of all files, which include the versions of all packages.
+    It covers the contents of taskd's own files, and the names of all files, which include every package's version.
     """
     digest = hashlib.sha256()
     for name, path in sorted(files.items()):
-        # pip and uv each leave files of their own in a .dist-info directory.
+        # pip and uv each leave installer-specific files in a .dist-info directory.
         is_of_installer = ".dist-info/" in name and not name.endswith("/METADATA")
         if not name.endswith(".pyc") and not is_of_installer:
             digest.update(os.fsencode(name))
@@ -249,7 +250,7 @@ def _digest(files: dict[str, Path]) -> str:
 
 
 def _readable_by_all(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    """A filter for tar that lets all users read a file, whatever its mode here, and drops fractions of its mtime."""
+    """Tar filter that makes a file world-readable and truncates its mtime to whole seconds."""
     member.mode = 0o755 if member.mode & 0o100 or member.isdir() else 0o644
     member.mtime = int(member.mtime)
     return member

@@ -1,7 +1,7 @@
-"""`python -m taskd.install.deploy.relocate DIRECTORY` tells the Python of a bundle where it will be.
+"""`python -m taskd.install.deploy.relocate DIRECTORY` updates a bundled Python for its final location.
 
-Its settings for builds name the directory in which it was downloaded. On this machine another user could create that
-directory, and put headers there that would be compiled into the extensions of a project.
+Its build settings reference the directory that it was downloaded to. On this machine, another user could create that
+directory and plant headers that would be compiled into a project's extensions.
 """
 
 from __future__ import annotations

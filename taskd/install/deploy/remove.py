@@ -1,4 +1,4 @@
-"""`taskd node remove`: drains machines, uninstalls taskd there, and lets the cluster forget them."""
+"""`taskd node remove`: drains machines, uninstalls taskd from them, and removes their nodes from the cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _REASON = "--reason=it is being removed"
 
 
 def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
-    """Remove machines, given by destination or by name. `fleet.failures` has those that stay. Raises TaskdError."""
+    """Remove machines by destination or name. Failures go to `fleet.failures`. Raises TaskdError."""
     here = fleet.here
     names = dict(map(_find, wanted))
     nodes = list_nodes(here)
@@ -61,7 +61,7 @@ def abandon_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
 
 
 def _find(text: str) -> tuple[str, str]:
-    """The destination and the name of a machine. Raises ConfigError."""
+    """Return a machine's ssh destination and name. Raises ConfigError."""
     for destination, added in read_inventory().items():
         if text in (destination, added.name):
             return destination, added.name
@@ -74,7 +74,7 @@ def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None
     """Wait up to `timeout_s` for a machine's nodes to disconnect, and make the cluster forget them."""
 
     def has_left(nodes: list[Node]) -> bool:
-        if not nodes:  # The cluster has not answered.
+        if not nodes:  # The cluster did not respond.
             return False
         of_machine = [node for node in nodes if node["name"] == name]
         return not any(map(is_connected, of_machine))

@@ -1,4 +1,4 @@
-"""`taskd key rotate` for a cluster that `taskd node add` has made: brings the new key to all its machines."""
+"""`taskd key rotate` for a cluster built with `taskd node add`: distributes the new key to all its machines."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from taskd.util.formats.values import format_instant
 
 
 def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
-    """Make a new key. The old key ends when all machines have the new one.
+    """Create a new key, and revoke the old one once all machines have the new one.
 
-    `grace_s` limits how long the old key is accepted otherwise; None means the setting. `fleet.failures` has the
-    machines that lack the new key. Raises TaskdError.
+    Otherwise `grace_s` limits how long the old key is accepted; None means the setting. `fleet.failures` lists the
+    machines that did not get the new key. Raises TaskdError.
     """
     here = fleet.here
     inventory = read_inventory()
@@ -41,7 +41,7 @@ def _keys(here: ManagedMachine) -> Keys:
 
 
 def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
-    """Bring this machine's key to the others, and end the previous key. Returns whether that has succeeded."""
+    """Distribute this machine's key to the others and revoke the previous key. Returns whether that succeeded."""
     here = fleet.here
     keys = _keys(here)
     _reload(here)
@@ -65,7 +65,7 @@ def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
             "Type the command again when all machines are back, or revoke the old key now with --grace 0"
         )
         return False
-    _end_grace(here)  # This machine is the last, because its file shows whether a rotation is complete.
+    _end_grace(here)  # Do this machine last, because its key file records whether a rotation is complete.
     return True
 
 
@@ -76,9 +76,9 @@ def _end_grace(machine: ManagedMachine) -> None:
 
 
 def _reload(machine: ManagedMachine) -> None:
-    """Make the running daemons of a machine read the key again, and wait until they have.
+    """Make a machine's running daemons reload the key, and wait until they have.
 
-    A stopped service reads it when it starts. Without a service, the daemon is assumed to have been started by hand.
+    A stopped service reads it on start. Without a service, the daemon is assumed to have been started manually.
     """
     if machine.facts.scheduler_command or machine.facts.worker_command or not machine.roles:
         machine.taskd("reload")

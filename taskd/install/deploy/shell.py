@@ -1,4 +1,4 @@
-"""Runs shell scripts on a machine: through the system's ssh, or directly on this machine."""
+"""Runs shell scripts on a machine: over the system's ssh, or directly on this machine."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from taskd.errors import TaskdError
 from taskd.util.formats.sizes import format_size
 
 CONNECT_TIMEOUT_S = 15
-STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow line
-SSH_FAILED = 255  # The exit code of ssh for its own errors.
+STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow link
+SSH_FAILED = 255  # ssh's exit code for its own errors.
 ERROR_LINES_MAX = 6
-ANSWER_BYTES_MAX = 1 << 20  # Another machine may be hostile, and this machine usually has a scheduler.
+ANSWER_BYTES_MAX = 1 << 20  # A remote machine may be hostile, and this machine usually runs a scheduler.
 PART_BYTES = 1 << 16
 _ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
 
@@ -25,11 +25,11 @@ _ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeo
 class MachineFailed(TaskdError):
     """A step on one machine has failed."""
 
-    code = "machine_failed"  # If a command has failed, `details` has its "exit_code".
+    code = "machine_failed"  # If a command failed, `details` has its "exit_code".
 
 
 class Unreachable(MachineFailed):
-    """ssh cannot log in to a machine. `needs_user` is True if a password or an answer would help."""
+    """ssh cannot log in to a machine. `needs_user` is True if a password or other user input would help."""
 
     def __init__(self, message: str, *, needs_user: bool = False) -> None:
         super().__init__(message)
@@ -37,11 +37,11 @@ class Unreachable(MachineFailed):
 
 
 class MachineShell:
-    """The shell of one machine. All calls share one ssh connection, so a password is asked for once.
+    """A shell on one machine. All calls share one ssh connection, so a password is requested only once.
 
     Args:
-        destination: What ssh takes, such as "anna@lab2". Empty for this machine.
-        control_directory: A private directory for the socket of the shared connection.
+        destination: The ssh destination, such as "anna@lab2". Empty for this machine.
+        control_directory: A private directory for the shared connection's control socket.
     """
 
     def __init__(self, destination: str = "", control_directory: Path | None = None) -> None:
@@ -50,7 +50,7 @@ class MachineShell:
         self._ssh = ["ssh", "-T", "-oControlMaster=auto", f"-oControlPath={control_directory}/%C", *_ALIVE]
 
     def log_in(self) -> None:
-        """Connect, and let ssh ask its questions at the terminal. Raises Unreachable."""
+        """Connect, letting ssh prompt in the terminal. Raises Unreachable."""
         command = [*self._ssh, "-oControlPersist=10m", "--", self.destination, "true"]
         if subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode != 0:
             raise Unreachable("ssh cannot log in")
@@ -63,8 +63,8 @@ class MachineShell:
     def run(
         self, script: str, stdin: bytes = b"", *, with_sudo: bool = False, timeout_s: float | None = STEP_TIMEOUT_S
     ) -> str:
-        """Run a script for sh, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
-        # In Base64 a script passes unchanged through any login shell, such as csh or fish.
+        """Run an sh script, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
+        # Base64 lets a script pass unchanged through any login shell, such as csh or fish.
         words = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
         if with_sudo and self.sudo_password is None:
             words = ["sudo", "-n", *words]
@@ -75,7 +75,7 @@ class MachineShell:
             line = " ".join(f"'{word}'" for word in words)
             words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
         try:
-            # This machine is trusted, and its list of nodes can be longer.
+            # The local machine is trusted, and its node list can exceed the limit.
             done = _run(words, stdin, timeout_s, ANSWER_BYTES_MAX if self.destination else None)
         except subprocess.TimeoutExpired:
             raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
@@ -93,11 +93,11 @@ class MachineShell:
 def _run(
     words: list[str], stdin: bytes, timeout_s: float | None, bytes_max: int | None
 ) -> subprocess.CompletedProcess[bytes]:
-    """Like subprocess.run, but raises MachineFailed if output and errors together are longer than `bytes_max`."""
+    """Like subprocess.run, but raise MachineFailed if stdout and stderr together exceed `bytes_max`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
     def left_s() -> float | None:
-        """The seconds until the deadline, or None without one. Raises TimeoutExpired once it has passed."""
+        """Return the seconds until the deadline, or None without one. Raises TimeoutExpired once it has passed."""
         if deadline is not None and time.monotonic() >= deadline:
             raise subprocess.TimeoutExpired(words, timeout_s or 0.0)
         return None if deadline is None else deadline - time.monotonic()
@@ -134,7 +134,7 @@ def _run(
 
 
 def _write_some(pipe: int, data: memoryview) -> memoryview:
-    """Write one part of the data to a pipe, and return the rest. The rest is dropped if the reader is gone."""
+    """Write one chunk of the data to a pipe, and return the rest. The rest is dropped if the reader is gone."""
     try:
         return data[os.write(pipe, data[:PART_BYTES]) :]
     except BrokenPipeError:

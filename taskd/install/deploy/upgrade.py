@@ -1,7 +1,7 @@
-"""`taskd node upgrade`: brings this version of taskd to all machines, and restarts their daemons together.
+"""`taskd node upgrade`: installs this version of taskd on all machines, and restarts their daemons together.
 
-The schedulers stop first and start last. So no leader waits for a worker that is restarting, and gives its tasks to
-another one. Commands continue while their worker restarts.
+The schedulers stop first and start last, so that no leader times out a restarting worker and reassigns its tasks.
+Commands keep running while their worker restarts.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ NOT_UPGRADED = "no daemon was restarted. Correct this, and type the command agai
 
 
 def upgrade_machines(fleet: Fleet) -> None:
-    """Upgrade this machine and those of the inventory. `fleet.failures` has those that were not upgraded.
+    """Upgrade this machine and those in the inventory. `fleet.failures` lists those that were not upgraded.
 
-    Raises TaskdError if the upgrade has not started.
+    Raises TaskdError if the upgrade did not start.
     """
     here = fleet.here
     if not here.roles:
@@ -47,12 +47,12 @@ def upgrade_machines(fleet: Fleet) -> None:
         bundles[machine] = machine.bundle_for(program)
 
     def prepare(machine: ManagedMachine) -> None:
-        """Bring the new version to a machine, and check that it accepts the settings there."""
+        """Copy the new version to a machine, and check that it accepts the machine's settings."""
         commands[machine] = machine.provide(program)
         machine.run(shlex.join([*commands[machine], "config", "check"]))
 
     def stop_at_failure() -> None:
-        """Abort the upgrade, before any restart, if a machine has failed that could be reached at first."""
+        """Abort the upgrade, before any restart, if an initially reachable machine has failed."""
         if fleet.failures.keys() - failed_before:
             raise ConfigError(NOT_UPGRADED)
 
@@ -71,7 +71,7 @@ def upgrade_machines(fleet: Fleet) -> None:
 def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
     """Raise ConfigError if a running machine would miss the upgrade, because it is not listed or has failed.
 
-    Only a machine that is off may miss it. Its failure gets the advice to upgrade again later.
+    Only an offline machine may miss it. Its failure message advises to upgrade again later.
     """
     outdated = {node["name"] for node in nodes if is_connected(node) and node["version"] != VERSION}
     if unknown := outdated - {fleet.here.node_name, *inventory.values()}:
@@ -89,7 +89,7 @@ def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list
 
 
 def _is_current(machine: ManagedMachine, program: Program, nodes: list[Node]) -> bool:
-    """Whether a machine needs no upgrade: it runs a copy of this build, or its own program has this version."""
+    """Whether a machine needs no upgrade: it runs this build, or its preexisting installation has this version."""
     if not machine.has_own_program:
         return bool(machine.roles) and machine.runs(program)
     return _has_joined(machine, nodes)
@@ -107,7 +107,7 @@ def _back_up(fleet: Fleet) -> None:
     if not here.facts.scheduler_command:
         fleet.console.warn("no backup is made, because no scheduler runs on this machine")
         return
-    # Without a leader, this command prints its answer and exits with 1.
+    # Without a leader, this command still prints its result, but exits with 1.
     status = here.run(f"{shlex.join([*here.program, 'cluster', 'status', '--json'])} || test $? = 1")
     if status.strip() and json.loads(status)["shares_database"]:
         fleet.console.warn("no backup is made, because the tasks are in PostgreSQL: back it up with pg_dump")
@@ -128,12 +128,12 @@ def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:
     try:
         fleet.each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
         fleet.each(lambda machine: machine.systemctl("restart", ["worker"]), workers)
-    finally:  # Also after Ctrl-C, or the cluster would stay without a leader.
+    finally:  # Even after Ctrl-C, or the cluster would be left without a leader.
         fleet.each(lambda machine: machine.systemctl("start", ["scheduler"]), schedulers)
 
 
 def _wait_until_back(fleet: Fleet, machines: list[ManagedMachine]) -> None:
-    """Wait for the restarted machines to rejoin with the new version. Those that do not count as failed."""
+    """Wait for the restarted machines to rejoin with the new version, and mark the rest as failed."""
     restarted = [machine for machine in machines if machine.label not in fleet.failures]
     nodes = wait_for_nodes(fleet.here, lambda nodes: all(_has_joined(it, nodes) for it in restarted), RETURN_TIMEOUT_S)
 
