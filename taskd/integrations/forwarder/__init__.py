@@ -1,1 +1,1 @@
-"""Submits the tasks that applications have put into their own PostgreSQL database. `taskd forward` runs it."""
+"""`taskd forward`: submits tasks that applications write to an outbox table in their PostgreSQL database."""

@@ -1,4 +1,4 @@
-"""The connection to the application's database. Its errors say what to do next."""
+"""Connects to the application's database and translates its errors into actionable ones."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from taskd.util.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
 CONNECT_S = 10.0
-ANSWER_S = 30.0  # A statement takes milliseconds. After this time, the connection is probably dead.
+ANSWER_S = 30.0  # Statements take milliseconds, so after this long the connection is probably dead.
 
 
 @asynccontextmanager
 async def connected(url: str) -> AsyncIterator[Connection]:
-    """A connection for the body of `async with`.
+    """Open a database connection for the duration of an `async with` block.
 
-    Raises Unavailable if the database cannot be reached, also while the body runs, and ConfigError for a problem that
-    needs an administrator.
+    Raises Unavailable if the database is or becomes unreachable, and ConfigError for problems that need an
+    administrator.
     """
     check_database_url(url, FORWARD_URL_EXAMPLE)
     try:
@@ -30,7 +30,7 @@ async def connected(url: str) -> AsyncIterator[Connection]:
             timeout=CONNECT_S,
             command_timeout=ANSWER_S,
             server_settings={"application_name": "taskd forward"},
-            statement_cache_size=0,  # PgBouncer may give each statement another connection.
+            statement_cache_size=0,  # PgBouncer may run each statement on a different connection.
         )
         try:
             version = connection.get_server_version().major

@@ -1,7 +1,7 @@
-"""Reads tasks from the database, submits them, and deletes their rows.
+"""Reads tasks from the outbox table, submits them, and deletes their rows.
 
-The id of a row is the id of its task. So a row that is sent twice makes one task, whatever died in between, and several
-forwarders can run at the same time.
+A row's ID is also its task ID, so submission is idempotent: resending a row after a crash creates no duplicate, and
+several forwarders can run concurrently.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from taskd.integrations.forwarder.database import connected
 from taskd.schema.tasks import Submission
 
 POLL_S = 0.5
-AGAIN_S = 2.0  # Pause after an error, and before resending rows whose tasks still wait for a second copy.
-REPORT_S = 10.0  # Interval between log lines with the number of submitted tasks.
+AGAIN_S = 2.0  # Delay after an error, and before resending rows whose tasks are not replicated yet.
+REPORT_S = 10.0  # How often to log the number of submitted tasks.
 BUILT_IN = ("command", "http", "python")
 REASONS_MAX = 20
 
-# taskd accepts a list within these limits atomically.
+# taskd accepts a batch within these limits atomically.
 BATCH_ROWS_MAX = 500
 BATCH_BYTES_MAX = 5_000_000
 
@@ -53,10 +53,10 @@ _decode_task = msgspec.json.Decoder(Submission).decode
 
 
 class Forwarder:
-    """Forwards the tasks of one database.
+    """Forwards tasks from one database.
 
-    `types` has the names and patterns of the task types to forward. With `is_replicated`, rows stay until their tasks
-    are on two disks. `say` is called with each line for the log.
+    `types` lists the names and patterns of the task types to forward. With `is_replicated`, rows are kept until their
+    tasks are on two disks. `log` is called with each log line.
     """
 
     def __init__(
@@ -90,10 +90,10 @@ class Forwarder:
             await self._transport.close()
 
     async def _run(self) -> None:
-        """Poll the table and forward its tasks for ever, reconnecting after errors. Each change is logged once."""
-        is_working = False  # The last poll has succeeded.
+        """Poll the table and forward its tasks forever, reconnecting after errors. Logs each state change once."""
+        is_working = False  # The last poll succeeded.
         last_error = ""
-        is_awaiting_replication = False  # Some rows stay until their submitted tasks are on a second disk.
+        is_awaiting_replication = False  # Some rows are being kept until their tasks are on a second disk.
         while True:
             try:
                 async with connected(self._url) as database:
@@ -123,8 +123,8 @@ class Forwarder:
             self._next_report_at = time.monotonic() + REPORT_S
 
     async def _forward(self, database: Connection) -> bool:
-        """Submit all tasks in the table. Returns false if some rows stay until their tasks have a second copy."""
-        kept = UUID(int=0)  # The last row that stays for now.
+        """Submit all tasks in the table. Return False if some rows are kept until their tasks are replicated."""
+        kept = UUID(int=0)
         while rows := await database.fetch(_READ, kept):
             good: list[Record] = []
             bad: dict[str, list[Record]] = defaultdict(list)
@@ -138,9 +138,9 @@ class Forwarder:
         return kept.int == 0
 
     async def _reason_to_refuse(self, row: Record) -> str:
-        """Why this task must not be submitted. Empty if it may be."""
+        """Return the reason to reject this row's task, or "" if it may be submitted."""
         try:
-            task = _decode_task(row["task"])  # As the API does, which derives a missing type from other fields.
+            task = _decode_task(row["task"])  # Decode it like the API, which infers a missing type from other fields.
         except (msgspec.DecodeError, RecursionError):
             return await self._why_invalid(row)
         name = task.type
@@ -150,15 +150,15 @@ class Forwarder:
         sets_environment = task.env or task.cwd or task.secrets
         if sets_environment and name not in BUILT_IN:
             return "env, cwd and secrets are only for commands: use params"
-        if task.notify:  # An address would let the sender reach any server.
+        if task.notify:  # A notification address would let the sender reach any server.
             return "notify is not forwarded: submit a task that sends the message, with `after`"
-        created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its time.
+        created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its timestamp.
         if created_ms / 1000 < time.time() - self._max_age_s:
             return "older than --max-age, so taskd may have run it and forgotten it"
         return ""
 
     def _is_allowed_type(self, task_type: str) -> bool:
-        """Whether `--type` names this type, or has a pattern for it."""
+        """Whether `--type` allows this type, by name or by pattern."""
         if task_type in self._types:
             return True
         # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
@@ -168,7 +168,7 @@ class Forwarder:
         return any(fnmatchcase(task_type, pattern) for pattern in self._types)
 
     async def _why_invalid(self, row: Record) -> str:
-        """What the API says about a task that cannot be decoded here. The task is not submitted."""
+        """Return the API's validation error for a task that cannot be decoded locally, without submitting it."""
         try:
             await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
         except ApiError as error:
@@ -182,10 +182,9 @@ class Forwarder:
         self._log(f"refused tasks: {len(rows)}, from {rows[0]['id']} on: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
-        """Submit these tasks and delete their rows. Returns false if rows stay until there is a second copy.
+        """Submit these tasks and delete their rows. Return False if rows are kept until their tasks are replicated.
 
-        taskd accepts all tasks of a request or none. After a rejection, each half is sent again until the invalid task
-        is found.
+        taskd accepts or rejects a request as a whole, so a rejected batch is bisected to find the invalid task.
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:
@@ -207,21 +206,21 @@ class Forwarder:
 
 
 def _is_about_a_task(error: ApiError) -> bool:
-    """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks.
+    """Whether the error is caused by an invalid task. Others, such as a full disk, are transient or affect all tasks.
 
-    A field such as `[3].params` points to one task of the submitted list.
+    A field such as `[3].params` points to one task of the submitted batch.
     """
     return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
 
 
 def _reason_of(error: ApiError) -> str:
-    """The error of a list with one task, as the reason for its refusal."""
+    """Format the API error for a single-task batch as a rejection reason."""
     field = (error.field or "").removeprefix("[0]").lstrip(".")
     return f"{field}: {error.message}" if field else error.message
 
 
 async def status(url: str) -> list[Record]:
-    """How many tasks wait (`refused` is None) or were refused, by reason. Raises Unavailable, ConfigError."""
+    """Count pending (`refused` is None) and rejected tasks, by reason. Raises Unavailable, ConfigError."""
     async with connected(url) as database:
         rows: list[Record] = await database.fetch(_STATUS, REASONS_MAX)
     return rows

@@ -1,11 +1,11 @@
-"""The SQL that an administrator of the database runs once for each application."""
+"""The SQL that a database administrator runs once per application to set up the outbox."""
 
 from __future__ import annotations
 
 TASK_BYTES_MAX = 1 << 20
 
-# An id has the milliseconds, the version 7, the microseconds and 62 random bits. So the tasks of one transaction keep
-# their order, and each can wait for earlier ones.
+# An ID consists of milliseconds, the version (7), microseconds and 62 random bits. Tasks of one transaction therefore
+# keep their order, and each can depend on earlier ones.
 _SQL = """\
 -- Lets an application submit tasks to taskd in its own transactions. For PostgreSQL 13 or newer.
 BEGIN;
@@ -44,7 +44,7 @@ COMMIT;
 
 
 def schema(application: str, forwarder: str) -> str:
-    """The SQL for these two roles. It can run again, for another application or after an upgrade."""
+    """Return the setup SQL for these two roles. It is safe to rerun, for another application or after an upgrade."""
     return _SQL.format(task_bytes_max=TASK_BYTES_MAX, application=_quoted(application), forwarder=_quoted(forwarder))
 
 

@@ -1,1 +1,1 @@
-"""The program of `notify` tasks: it writes one message about tasks that have ended, and sends it with Apprise."""
+"""The program behind `notify` tasks: composes a message about finished tasks and sends it with Apprise."""

@@ -1,6 +1,6 @@
-"""The process of a `notify` task. It gets its job on standard input, and the results of the tasks in TASKD_INPUTS.
+"""Entry point of a `notify` task. Reads its job from standard input and the task results from TASKD_INPUTS.
 
-Other users may see this program's output, and Apprise's log can contain the address. So only fixed texts are printed.
+Other users may see this program's output, and Apprise's log can contain the address, so only fixed strings are printed.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from taskd.util.formats.notify_address import service_of
 from taskd.util.system import linux
 
 LOG_RECORDS_MAX = 10_000
-ANSWER_S_MAX = 60.0  # With Apprise's 4 s, a slow server would get the message again from each attempt.
-# Causes of a failure, by a pattern for Apprise's log.
+ANSWER_S_MAX = 60.0  # With Apprise's default of 4 s, a slow server would receive a duplicate from every attempt.
+# Failure causes, keyed by a pattern that matches Apprise's log.
 CAUSES = {
     r"Connection refused": "the connection was refused",
     r"timed out": "the server did not answer in time. If it is only slow, it may still have received the message",
@@ -45,11 +45,10 @@ class NotifyJob(Struct, frozen=True):
 
 
 class NotSent(Exception):
-    """The message was not delivered. The text contains no part of the address."""
+    """The message was not delivered. The error text never includes any part of the address."""
 
 
 def main(_arguments: list[str]) -> None:
-    """Run the program."""
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read the address from our memory.
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=NotifyJob)
     results = _results(os.environ["TASKD_INPUTS"])
@@ -65,7 +64,7 @@ def main(_arguments: list[str]) -> None:
 
 
 def _results(path: str) -> Iterator[Result]:
-    """The results without their large parts, because an array can have a million entries."""
+    """Yield the results without their large fields, because an array can have a million tasks."""
     decode = msgspec.json.Decoder(Result).decode
     with open(path, "rb") as file:
         for result in map(decode, file):
@@ -79,9 +78,9 @@ def _results(path: str) -> Iterator[Result]:
 
 def send(message: NotifyMessage, address: str) -> None:
     """Send a message. Raises NotSent."""
-    import apprise  # noqa: PLC0415  # A quiet run of a schedule does not need it.
+    import apprise  # noqa: PLC0415 # Not needed when there is nothing to send.
 
-    apprise.URLBase.socket_read_timeout = ANSWER_S_MAX  # The address can set another time.
+    apprise.URLBase.socket_read_timeout = ANSWER_S_MAX  # The address can override this.
     log = BufferingHandler(LOG_RECORDS_MAX)
     logger = logging.getLogger("apprise")
     logger.addHandler(log)

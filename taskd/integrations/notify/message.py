@@ -1,4 +1,4 @@
-"""Writes the message about tasks that have ended: the counts, the main reasons of failures, and the next commands."""
+"""Composes the notification for finished tasks: state counts, the main failure reasons, and suggested commands."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from taskd.client.arrays import short_id
 from taskd.client.result_table import failure_lines, reason_of, retry_state_options
 from taskd.core.tasks.spec import FAILED_STATES
 
-REASONS_MAX = 3  # for one array
-TASKS_MAX = 10  # Tasks without success that one message names.
+REASONS_MAX = 3  # per array
+TASKS_MAX = 10  # Maximum number of unsuccessful tasks listed in one message.
 LINE_CHARS_MAX = 300
 _FAILED_WORDS = frozenset(state.word for state in FAILED_STATES)
 
@@ -26,7 +26,7 @@ class MessageSubject(Struct, frozen=True):
     """The params of a `notify` task.
 
     Attributes:
-        run: The label that the tasks of a TOML file share.
+        run: The label shared by the tasks of a TOML file.
         is_self_contained: The tasks depend only on each other, so the cause of each skipped step is among them.
     """
 
@@ -36,7 +36,7 @@ class MessageSubject(Struct, frozen=True):
 
 
 class NotifyMessage(Struct, frozen=True):
-    """What is sent."""
+    """A notification, ready to send."""
 
     title: str
     body: str
@@ -44,20 +44,23 @@ class NotifyMessage(Struct, frozen=True):
 
 
 def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failures: bool) -> NotifyMessage | None:
-    """The message, or None if no message is useful. `results` has each task, and the entries of each array."""
+    """Return the notification, or None if there is nothing to report.
+
+    `results` contains each task, and each array followed by its array tasks.
+    """
     tasks: list[Result] = []
-    entries = defaultdict[str, list[Result]](list)  # by the id of the array; entries follow their array
+    entries = defaultdict[str, list[Result]](list)  # by array ID
     for result in results:
         if result.index is None:
             tasks.append(result)
         else:
             entries[tasks[-1].id].append(result)
-    # In the counts, an array stands for its entries.
+    # An array is counted as its individual tasks.
     units = [unit for task in tasks for unit in entries.get(task.id, [task])]
     # A skipped step, such as one that runs only after a failure, adds nothing to the outcome of its cause.
     causes = [task for task in tasks if not (subject.is_self_contained and task.reason_code == "dependency")]
     verdict = _verdict(causes, entries)
-    # A sweep stays cancelled after a retry of only some of its tasks, but the end of that retry is news.
+    # A sweep remains cancelled after a partial retry, but the outcome of that retry is still worth reporting.
     news: list[Result] = []
     for task in causes:
         retried = _uncancelled_retry(task, entries.get(task.id, ()))
@@ -71,16 +74,16 @@ def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failu
 
 
 def _verdict(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> Verdict:
-    # An array stands for its entries, because its own state is "failed" even if one of them was only cancelled.
+    # Use an array's tasks, because the array's own state is "failed" even if one of them was merely cancelled.
     states = {unit.state for task in tasks for unit in entries.get(task.id, [task])}
     if states & _FAILED_WORDS:
         return "failed"
-    states.update(task.state for task in tasks)  # A cancelled sweep lacks the entries that it had not created yet.
+    states.update(task.state for task in tasks)  # A cancelled sweep has no results for its unmaterialized tasks.
     return "succeeded" if states == {"succeeded"} else "cancelled"
 
 
 def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]:
-    """The entries of the newest retry of a sweep, if `array` is that retry and none of them was cancelled."""
+    """Return the tasks of `array` if it is a sweep's latest retry and none of them was cancelled, else []."""
     own = [entry for entry in entries if entry.array == array.id]
     is_newest_retry = not array.retried_as and len(own) < len(entries)
     was_cancelled = any(entry.state == "cancelled" for entry in own)
@@ -88,12 +91,12 @@ def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]
 
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
-    """Whether the owner has cancelled everything, and so already knows the end."""
+    """Whether the owner cancelled everything, and so already knows the outcome."""
     return all(task.state == "cancelled" for task in tasks) and not all(map(_is_unexpected, tasks))
 
 
 def _is_unexpected(task: Result) -> bool:
-    """Whether a task has not succeeded, for any reason other than a cancellation by its owner."""
+    """Whether a task was unsuccessful for any reason other than cancellation by its owner."""
     if task.state == "cancelled":
         return task.reason_code in ("dependency", "administrator")
     return task.state != "succeeded"
@@ -108,11 +111,11 @@ def _state(result: Result) -> str:
 
 
 def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[str]:
-    """The lines that explain why tasks did not succeed, for at most TASKS_MAX tasks. `entries` is by array id."""
+    """Explain why tasks did not succeed, for at most TASKS_MAX tasks. `array_tasks` is keyed by array ID."""
     by_task = []
     for task in sorted(tasks, key=lambda task: task.state == "cancelled"):  # Causes come before their effects.
         reasons = failure_lines(entries.get(task.id, ()), REASONS_MAX)
-        # For a single array without a reason of its own, the line with the counts already shows its state.
+        # For a single array without its own reason, the counts line already shows the state.
         is_in_counts = len(tasks) == 1 and task.id in entries and not task.reason_code
         if not reasons and task.state != "succeeded" and not is_in_counts:
             reasons = [reason_of(task) or _state(task)]
@@ -126,7 +129,7 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
 
 
 def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, verdict: Verdict) -> list[str]:
-    """The lines that suggest commands to look at the tasks, fetch their files, and retry them."""
+    """Return lines that suggest commands to inspect the tasks, fetch their files, and retry them."""
     if len(tasks) == 1:
         which = short_id(tasks[0].id)
         if has_array:
@@ -145,7 +148,7 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     if len(tasks) == 1 and tasks[0].files:
         commands.append(f"Get the files: taskd fetch {which}")
     selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)
-    # The retry of a task whose condition has failed would be cancelled again.
+    # A task whose dependency condition failed would be cancelled again if retried.
     was_skipped = verdict == "cancelled" and all(task.is_success or task.reason_code == "dependency" for task in tasks)
     if verdict != "succeeded" and not was_skipped and selects_only_these_tasks:
         states = retry_state_options(tasks) if len(tasks) > 1 else ""
@@ -154,6 +157,6 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
 
 
 def _shortened(line: str) -> str:
-    """One line of printable text, because reasons come from the output of tasks."""
+    """Truncate a line and blank out unprintable characters, because reasons come from task output."""
     printable = "".join(char if char.isprintable() else " " for char in line[:LINE_CHARS_MAX])
     return printable + "…" if len(line) > LINE_CHARS_MAX else printable

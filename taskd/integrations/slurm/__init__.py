@@ -1,1 +1,1 @@
-"""The commands of Slurm, and the first process of each job. See docs/decisions/0056-slurm-compatibility-layer.md."""
+"""Slurm-compatible commands and the job wrapper. See docs/decisions/0056-slurm-compatibility-layer.md."""

@@ -1,7 +1,7 @@
-"""What a job has got on its machine, and which part of it each step uses. A *step* is one call of `srun`.
+"""A job's resource allocation, and the share of it that each step (one `srun` call) uses.
 
-The `srun` processes of a job share only files. Each running step has a file with its share, on which its `srun` holds a
-lock (flock(2)). So the share becomes free when that `srun` ends in any way.
+A job's `srun` processes coordinate only through files. Each running step has a share file that its `srun` locks with
+flock(2), so the share is released however that `srun` exits.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
-CHECK_S = 0.05  # The interval at which the first waiting step looks for free resources.
+CHECK_S = 0.05  # How often the first waiting step checks for free resources.
 
 
 class JobAllocation(NamedTuple):
-    """The resources of a job. `memory_bytes` is 0 without a limit. `shim_pid` is the worker's process for the job."""
+    """A job's resources. `memory_bytes` is 0 if unlimited. `shim_pid` is the PID of the worker's shim for the job."""
 
     host: str
     cpus: int
     gpus: list[str]
     memory_bytes: int
     shim_pid: int
-    gpu_variables: Sequence[str] = ()  # those of GPU_VARIABLES that were set when the job started
+    gpu_variables: Sequence[str] = ()  # the GPU_VARIABLES that were set when the job started
 
     @classmethod
     def of_this_job(cls) -> JobAllocation:
-        """The allocation, from the variables of the job's first process."""
+        """Read the allocation from the job wrapper's environment."""
         environ = os.environ
         cpus = int(environ["SLURM_CPUS_ON_NODE"])
         gpus = [name for name in environ.get("TASKD_RESOURCE_GPUS", "").split(",") if name]
@@ -52,7 +52,7 @@ class JobAllocation(NamedTuple):
 
 
 class StepDemand(NamedTuple):
-    """What a step needs for itself. A step that needs nothing starts at once."""
+    """The resources that a step needs exclusively. A step that needs none starts immediately."""
 
     cpus: int = 0
     gpus: int = 0
@@ -60,7 +60,7 @@ class StepDemand(NamedTuple):
 
 
 class StepShare(NamedTuple):
-    """What a step has got. Steps are numbered from 0, in the order of their start."""
+    """The resources granted to a step. Steps are numbered from 0 in start order."""
 
     number: int
     cpus: int
@@ -69,14 +69,15 @@ class StepShare(NamedTuple):
 
 
 def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wait: Callable[[], None]) -> StepShare:
-    """Wait until the resources of `demand` are free, and hold them until this process ends.
+    """Wait until the resources of `demand` are free, and hold them until this process exits.
 
     `directory` is the job's state directory. `on_wait` is called once if the step has to wait.
     """
     if (share := _try_to_acquire(directory, allocation, demand)) is not None:
         return share
     on_wait()
-    # Of hundreds of equal steps only one checks, and the others sleep in the lock. A smaller step has another lock.
+    # Only one of possibly hundreds of identical steps polls; the rest block on the lock. Steps with a different demand
+    # use a different lock.
     with _locked(f"{directory}/waiting-{demand.cpus}-{demand.gpus}-{demand.memory_bytes}"):
         while (share := _try_to_acquire(directory, allocation, demand)) is None:
             time.sleep(CHECK_S)
@@ -84,9 +85,9 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 
 
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
-    """Take the resources of `demand` and the next step number; return None if running steps leave too little.
+    """Take the resources of `demand` and the next step number, or return None if not enough is free.
 
-    The lock on the step counter keeps other `srun` processes from taking the same resources meanwhile.
+    The lock on the step counter prevents other `srun` processes from taking the same resources concurrently.
     """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
@@ -106,7 +107,7 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
 
 
 def _running_shares(directory: str) -> Iterator[StepShare]:
-    """The shares of the steps that still run, whose files are locked. The files of ended steps are removed."""
+    """Yield the shares of running steps, whose files are locked, and remove the files of finished steps."""
     for name in os.listdir(directory):
         with open(f"{directory}/{name}") as file:
             try:

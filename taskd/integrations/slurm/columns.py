@@ -1,4 +1,4 @@
-"""The columns that squeue, sacct and scontrol show of a job: one function for each."""
+"""Formatters for the job columns of squeue, sacct and scontrol, one function per column."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.integrations.slurm.output_files import file_name
 
 NULL = "(null)"
 NOT_AVAILABLE = "N/A"
-# Slurm's words for the reasons of `taskd explain`. A reason that Slurm does not have keeps its own word.
+# Maps `taskd explain` reasons to Slurm's. Reasons without a Slurm equivalent are shown unchanged.
 _WAIT_REASONS = {
     "": "None",
     "Starting": "None",
@@ -34,7 +34,7 @@ _WAIT_REASONS = {
     "CannotStart": "ReqNodeNotAvail",
     "Setup": "None",
 }
-# By the code of the state. PSI/J stops at a reason that it does not know, such as Slurm's OutOfMemory.
+# Keyed by state code. PSI/J fails on reasons that it does not recognize, such as Slurm's OutOfMemory.
 _END_REASONS = {
     "F": "NonZeroExitCode",
     "OOM": "NonZeroExitCode",
@@ -45,11 +45,11 @@ _END_REASONS = {
 }
 
 
-# -- Which job ---------------------------------------------------------------------------------------------------------
+# -- Identity ----------------------------------------------------------------------------------------------------------
 
 
 def job_id(job: Job) -> str:
-    """Such as 100000420, 100000420_7 or 100000420_[8-300%20]."""
+    """Format the job ID, such as 100000420, 100000420_7 or 100000420_[8-300%20]."""
     if job.array_number is None:
         return str(job.number)
     index = array_index(job)
@@ -61,12 +61,12 @@ def number(job: Job) -> str:
 
 
 def array_number(job: Job) -> str:
-    """The number of the job's array, or its own number if it is not part of an array."""
+    """Return the number of the job's array, or its own number if it is not part of an array."""
     return str(job.array_number or job.number)
 
 
 def array_index(job: Job) -> str:
-    """The index of an entry, or the indexes of several pending entries with their limit, such as 8-300%20."""
+    """Format an array task's index, or the indexes of pending tasks and their limit, such as 8-300%20."""
     limit = f"%{job.max_concurrent}" if job.max_concurrent else ""
     return values.ranges_text(job.indexes) + limit if job.indexes else NOT_AVAILABLE
 
@@ -110,7 +110,7 @@ def priority(job: Job) -> str:
     return str(job.priority)
 
 
-# -- Its state ---------------------------------------------------------------------------------------------------------
+# -- State -------------------------------------------------------------------------------------------------------------
 
 
 def state(job: Job) -> str:
@@ -122,7 +122,7 @@ def state_code(job: Job) -> str:
 
 
 def reason(job: Job) -> str:
-    """One word: why the job waits, or why it has failed."""
+    """Return Slurm's one-word reason why the job is pending or failed."""
     if job.slurm_state is PENDING:
         return _WAIT_REASONS.get(job.wait_reason, job.wait_reason)
     if job.outcome == "spawn_failed":
@@ -134,7 +134,7 @@ def reason(job: Job) -> str:
 
 
 def reason_text(job: Job) -> str:
-    """Why the job has ended, in taskd's words. For a failed script this is its last line of errors."""
+    """Return taskd's message on why the job finished. For a failed script, this is its last line of stderr."""
     return job.reason
 
 
@@ -147,13 +147,13 @@ def restarts(job: Job) -> str:
 
 
 def dependency(job: Job) -> str:
-    """The conditions that the job waits for, with the short ids of the other tasks."""
+    """Format the job's dependencies, using short task IDs."""
     kinds = {prefix.rstrip(":"): kind for kind, prefix in PREFIXES.items()}
     parts = (text.rpartition(":") for text in job.after)
     return ",".join(f"{kinds[prefix]}:{short_id(task_id)}" for prefix, _, task_id in parts) or NULL
 
 
-# -- Where -------------------------------------------------------------------------------------------------------------
+# -- Placement ---------------------------------------------------------------------------------------------------------
 
 
 def node_list(job: Job) -> str:
@@ -178,8 +178,8 @@ def node_count(job: Job) -> str:
 
 
 def features(job: Job) -> str:
-    """The job's --constraint in Slurm's syntax, such as `ssd&(a100|h100)`, without the constraints that taskd adds."""
-    labels = [text for text in job.constraints if " " not in text]  # not `node in ...` of --nodelist
+    """Format the job's --constraint in Slurm syntax, such as `ssd&(a100|h100)`, omitting constraints added by taskd."""
+    labels = [text for text in job.constraints if " " not in text]  # excludes `node in ...` from --nodelist
     clauses = [text for text in labels if not text.startswith(("software.", "files"))]
     if len(clauses) > 1:
         clauses = [f"({clause})" if "|" in clause else clause for clause in clauses]
@@ -207,7 +207,7 @@ def standard_error(job: Job) -> str:
 
 
 def _stream_file(job: Job, variable: str) -> str:
-    """The path of a standard stream's file, from the pattern in this variable of the job. Empty if it has none."""
+    """Return the path of a standard stream's file, from the pattern in the job's `variable`, or "" if it is unset."""
     if variable not in job.env:
         return ""
     variables = job.env | {"SLURM_JOB_ID": number(job), "SLURM_JOB_USER": job.owner}
@@ -238,24 +238,24 @@ def memory(job: Job) -> str:
 
 
 def gres(job: Job) -> str:
-    """The generic resources of the job, such as `gres:gpu:2`."""
+    """Format the job's generic resources, such as `gres:gpu:2`."""
     return ",".join(f"gres:{kind}:{amount}" for kind, amount in _generic_resources(job).items()) or NOT_AVAILABLE
 
 
 def tres(job: Job) -> str:
-    """All resources, such as `cpu=4,mem=8G,node=1,gres/gpu=1`."""
+    """Format all of the job's resources, such as `cpu=4,mem=8G,node=1,gres/gpu=1`."""
     generic = (f"gres/{kind}={amount}" for kind, amount in _generic_resources(job).items())
     return ",".join([f"cpu={cpus(job)}", f"mem={memory(job)}", "node=1", *generic])
 
 
 def _generic_resources(job: Job) -> dict[str, int]:
-    """The amounts of all resources other than CPUs and memory, by their names in Slurm."""
+    """Return the amounts of all resources except CPUs and memory, keyed by Slurm name."""
     amounts = {kind: round(amount) for kind, amount in job.resources.items() if kind not in ("cpus", "memory")}
     return {"gpu" if kind == "gpus" else kind: amount for kind, amount in amounts.items()}
 
 
 def over_subscribe(job: Job) -> str:
-    """Whether other jobs may run on the job's machine, in Slurm's words."""
+    """Return Slurm's value for whether other jobs may share the job's machine."""
     return "NO" if job.exclusive else "OK"
 
 
@@ -283,7 +283,7 @@ def submit_time(job: Job) -> str:
 
 
 def eligible_time(job: Job) -> str:
-    """The earliest time at which the job may start: that of --begin, or else its submission."""
+    """Format the earliest time the job may start: its --begin time, or else its submission time."""
     return values.instant_text(job.not_before or job.submitted)
 
 
@@ -296,18 +296,18 @@ def end_time(job: Job) -> str:
 
 
 def expected_start(job: Job) -> str:
-    """When the job has started, or else the time of --begin. taskd does not predict start times."""
+    """Format the job's start time, or else its --begin time. taskd does not predict start times."""
     return values.instant_text(job.started or job.not_before, NOT_AVAILABLE)
 
 
 def expected_end(job: Job) -> str:
-    """When the job has ended, or else when it will reach its time limit."""
+    """Format the job's finish time, or else the time when it will reach its time limit."""
     limit_utc = job.started + job.timeout if job.started and job.timeout else None
     return values.instant_text(job.finished or limit_utc, NOT_AVAILABLE)
 
 
 def elapsed_s(job: Job) -> int:
-    """The whole seconds that the job has run, until its end or until now. 0 before its start."""
+    """Return the job's run time so far in whole seconds, or 0 if it has not started."""
     return max(0, int((job.finished or time.time()) - job.started)) if job.started else 0
 
 
@@ -340,5 +340,5 @@ def time_left(job: Job) -> str:
 
 
 def nothing(job: Job) -> str:
-    """For columns about things that taskd does not have, such as reservations, or does not measure."""
+    """Placeholder for columns that taskd does not support (such as reservations) or does not measure."""
     return ""

@@ -1,10 +1,10 @@
-"""The connection of Slurm's commands to the daemon."""
+"""Connects the Slurm commands to the daemon."""
 
 from __future__ import annotations
 
 from taskd.client.transport import Transport
 
-RETRY_S = 30.0  # Long enough for a change of leaders, or a restart of the daemon.
+RETRY_S = 30.0  # Long enough for a failover or a daemon restart.
 
 
 def connect() -> Transport:

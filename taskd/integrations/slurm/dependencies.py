@@ -1,4 +1,4 @@
-"""The option --dependency."""
+"""Parses the --dependency option."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from taskd.integrations.slurm.job_ids import job_id
 
-# By Slurm's kind of dependency: the prefix in the field `after` of a task.
+# Maps each Slurm dependency type to its prefix in a task's `after` field.
 PREFIXES = {"afterok": "", "afterany": "any:", "afternotok": "failed:"}
 _ADVICE = {
     "after": "write afterany to wait for the end of that job, or --begin for a time",
@@ -16,19 +16,23 @@ _FORMS = "write afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
 
 
 class JobDependencies(NamedTuple):
-    """`after` is the field of the task. `is_singleton`: the job waits for the earlier ones of this user and name."""
+    """A parsed --dependency.
+
+    `after` is the value of the task's field. With `is_singleton`, the job waits for the user's earlier jobs of the same
+    name.
+    """
 
     after: list[str]
     is_singleton: bool
 
 
 def dependencies(text: str) -> JobDependencies:
-    """Parse a value of --dependency, such as `afterok:12:13,singleton`. Raises ValueError."""
+    """Parse a --dependency value such as `afterok:12:13,singleton`. Raises ValueError."""
     if "?" in text:
         raise ValueError("a job waits for all its dependencies: join them by commas instead of ?")
     after: list[str] = []
     is_singleton = False
-    prefix = PREFIXES["afterany"]  # A number without a kind has the kind before it, or this one.
+    prefix = PREFIXES["afterany"]  # A bare job number uses the preceding dependency type, or this default.
     for part in filter(None, text.split(",")):
         kind, *jobs = part.split(":")
         if kind.lower() == "singleton":

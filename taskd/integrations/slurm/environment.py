@@ -1,4 +1,4 @@
-"""The environment variables of jobs and steps."""
+"""Builds the environment variables of jobs and steps."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from taskd.integrations.slurm.allocation import GPU_VARIABLES
 from taskd.integrations.slurm.parser import GivenOptions, Option
 from taskd.integrations.slurm.resources import ResourceRequest
 
-# A job gets these variables from its worker, even if the submitter has them from another job or task.
+# A job gets these variables from its worker, even if the submitter inherited them from another job or task.
 _OF_THE_WORKER = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
-# These describe the submitting job, its resources and its step. A job from a job gets its own, and would be misled by
-# those that it does not replace. As in Slurm, it inherits SLURM_ARRAY_* and the user's own variables.
+# These describe the submitting job, its resources and its step. A job submitted from within a job gets its own values,
+# and stale ones would mislead it. As in Slurm, it does inherit SLURM_ARRAY_* and user-defined variables.
 _OF_ANOTHER_JOB = re.compile(
     r"SRUN_.*|SLURM_(JOB|STEP|MEM|CPUS|GPUS?|NTASKS|THREADS)_.*|SLURM_(STEPID|GPUS|NPROCS)|"
     + "|".join(opt.STEP_VARIABLES.values())
 )
 
-# Variables that repeat the text of an option.
+# Variables that hold an option's value verbatim.
 _REPEATED: dict[Option[Any], str] = {
     opt.ACCOUNT: "SLURM_JOB_ACCOUNT",
     opt.QOS: "SLURM_JOB_QOS",
@@ -50,14 +50,14 @@ _IN_MEBIBYTES = {
 
 
 class Export(NamedTuple):
-    """A value of --export: whether all variables are passed on, and those that it names or sets."""
+    """A parsed --export: whether to export all variables, and the variables that it lists or sets."""
 
     is_all: bool
     variables: dict[str, str]
 
 
 def export_of(text: str, environ: Mapping[str, str]) -> Export:
-    """Read a value of --export. Commas within quotation marks belong to a variable's value."""
+    """Parse an --export value. Quoted commas are part of a variable's value."""
     items = re.findall(r"""(?:"[^"]*"|'[^']*'|[^,])+""", text)
     variables = {}
     for name, equals, value in (item.partition("=") for item in items):
@@ -76,11 +76,12 @@ def _unquoted(value: str) -> str:
 
 
 def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:
-    """The submitter's variables that a job may inherit."""
+    """Return the submitter's variables that a job may inherit."""
     inherited = {name: value for name, value in environ.items() if not _OF_THE_WORKER.fullmatch(name)}
     if "TASKD_TASK_DIR" in environ:
-        inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task ends.
-        for name in ("APPTAINER_MOUNT", "APPTAINER_HOME"):  # These name directories of the submitting task's worker.
+        inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task finishes.
+        # These refer to directories on the submitting task's worker.
+        for name in ("APPTAINER_MOUNT", "APPTAINER_HOME"):
             inherited.pop(name, None)
     if "SLURM_JOB_ID" in environ:
         return {name: value for name, value in inherited.items() if not _OF_ANOTHER_JOB.fullmatch(name)}
@@ -88,7 +89,7 @@ def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def of_options(options: GivenOptions, resources: ResourceRequest) -> dict[str, str]:
-    """The variables SLURM_* that are known at submission, apart from the name and the partition."""
+    """Return the SLURM_* variables that are known at submission, except the job name and partition."""
     variables = {name: options.text(option) for option, name in _REPEATED.items() if options.text(option)}
     for option, name in _IN_MEBIBYTES.items():
         if size := options.get(option):

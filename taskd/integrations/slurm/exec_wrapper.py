@@ -1,5 +1,7 @@
-"""Helps a wrapper process to start a command, and to exit in the same way as the command.
-Needs only the standard library, because wrapper processes have no other packages."""
+"""Helpers for wrapper processes: spawn a command and propagate its exit status.
+
+Uses only the standard library, because wrapper processes have no other packages.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +13,21 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
-IGNORED = signal.SIGPIPE, signal.SIGXFSZ  # Python ignores these signals, and the command would inherit that.
+IGNORED = signal.SIGPIPE, signal.SIGXFSZ  # The command would otherwise inherit SIG_IGN for these.
 
 
 def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]] = (), **options: Any) -> int:
-    """Start the command and return its process id. Blocks all signals in the wrapper. Raises OSError."""
+    """Start the command and return its PID. Blocks all signals in the wrapper. Raises OSError."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     options |= {"file_actions": file_actions, "setsigmask": (), "setsigdef": IGNORED}
     return os.posix_spawnp(argv[0], [*argv], os.environ, **options)
 
 
 def end_like(status: int) -> NoReturn:
-    """End with this exit code, or by the signal -`status`, without a second core dump."""
+    """Exit with code `status` or, if it is negative, die from signal -`status` without a second core dump."""
     if status < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        with suppress(OSError):  # The action of KILL cannot be changed.
+        with suppress(OSError):  # SIGKILL's action cannot be changed.
             signal.signal(-status, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {-status})
         os.kill(os.getpid(), -status)

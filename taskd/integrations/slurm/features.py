@@ -1,4 +1,4 @@
-"""The option --constraint: which labels a machine must have."""
+"""Parses the --constraint option into the labels that a machine must have."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ CLAUSES_MAX = 24
 _ADVICE = "write labels, joined by & or |, such as ssd&(a100|h100)"
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
 
-# A condition in conjunctive normal form: a machine needs at least one label of each clause.
+# A condition in conjunctive normal form: a machine needs at least one label from each clause.
 Clauses = list[list[str]]
 
 
 def constraints(text: str) -> list[str]:
-    """The constraints of a task for an expression of features. Raises ValueError.
+    """Convert a Slurm feature expression into task constraints. Raises ValueError.
 
-    As in Slurm, operators apply from left to right. With one machine, brackets mean the same as parentheses.
+    As in Slurm, operators apply from left to right. For a single-node job, brackets are equivalent to parentheses.
     """
     plain = re.sub(r"\*1\b", "", text).translate(str.maketrans("[],", "()&", " "))
     if not plain:
@@ -30,7 +30,7 @@ def constraints(text: str) -> list[str]:
 def _expression(tokens: list[str]) -> Clauses:
     """Parse operands joined by & and |, and return them in conjunctive normal form. Raises ValueError.
 
-    `tokens` is a stack with the next token last. The tokens that are read are removed.
+    `tokens` is a stack with the next token last. Consumed tokens are popped.
     """
     clauses = _operand(tokens)
     while tokens and tokens[-1] in ("&", "|"):
@@ -45,12 +45,12 @@ def _expression(tokens: list[str]) -> Clauses:
 
 
 def _either(first: Clauses, second: Clauses) -> Clauses:
-    """The clauses of `first | second`, by the distributive law: (a & b) | c is (a | c) & (b | c)."""
+    """Return the clauses of `first | second`, by the distributive law: (a & b) | c is (a | c) & (b | c)."""
     return [left + right for left in first for right in second]
 
 
 def _operand(tokens: list[str]) -> Clauses:
-    """Take one label, or an expression in parentheses, from the stack `tokens`. Raises ValueError."""
+    """Pop one label or parenthesized expression from the `tokens` stack. Raises ValueError."""
     word = tokens.pop() if tokens else ""
     if word != "(":
         return [[_label(word)]]
@@ -61,7 +61,7 @@ def _operand(tokens: list[str]) -> Clauses:
 
 
 def _label(feature: str) -> str:
-    """The label for a feature. Labels cannot have a colon, so it becomes a dot. Raises ValueError."""
+    """Return the label for a feature, replacing colons (invalid in labels) with dots. Raises ValueError."""
     name = feature.replace(":", ".")
     if re.fullmatch(_LABEL, name) is None:
         raise ValueError(_ADVICE)

@@ -1,4 +1,4 @@
-"""srun outside of a job: submits a job that runs the same srun, and prints the job's output until it ends."""
+"""srun outside a job: submits a job that runs the same srun, and prints its output until it finishes."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.mail import notification_fields
 from taskd.integrations.slurm.parser import GivenOptions, read_variables
 
-SILENCE_S = 1.0  # After this time without output, srun checks whether the job still waits.
-INPUT_WAIT_S = 2.0  # A pipe that stays silent for so long is not meant as input. ssh and cron leave such pipes open.
+SILENCE_S = 1.0  # After this long without output, srun checks whether the job is still pending.
+INPUT_WAIT_S = 2.0  # A pipe that is idle for this long is not treated as input. ssh and cron leave such pipes open.
 INPUT_BYTES_MAX = 16 << 20
 
 
 def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
     """Submit a job that runs srun with the same `arguments`, relay its output or terminal, and return its exit code.
 
-    The job is cancelled if this process is interrupted, or if its output loses its reader.
+    The job is cancelled if this process is interrupted, or if its output pipe is closed.
     """
     variables = environment.of_submitter(os.environ)
     options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
@@ -75,7 +75,7 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
 
 
 def _task_of(options: GivenOptions, command: Sequence[str], *, has_terminal: bool) -> Json:
-    """The task for a job in the foreground: as for sbatch, but never repeated after its worker is lost."""
+    """Build the task for a foreground job: like sbatch's, but never retried if its worker is lost."""
     name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
     task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
@@ -83,17 +83,17 @@ def _task_of(options: GivenOptions, command: Sequence[str], *, has_terminal: boo
     if has_terminal:
         task["terminal"] = True
         if not task["timeout"] and opt.TIME not in options:
-            del task["timeout"]  # The default for a terminal applies.
+            del task["timeout"]  # Use the default for terminal tasks.
     return task
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    """A signal handler that treats TERM and HUP like Ctrl-C, so that the job is cancelled."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the job is cancelled."""
     raise KeyboardInterrupt
 
 
 def _read_input() -> bytes:
-    """The whole standard input if it is a file or a pipe with data, otherwise nothing."""
+    """Read all of standard input if it is a file or a pipe with data; otherwise return b""."""
     try:
         mode = os.fstat(0).st_mode
     except OSError:
@@ -110,7 +110,7 @@ def _read_input() -> bytes:
 
 
 def _script(arguments: Sequence[str], standard_input: bytes) -> str:
-    """A job script that runs srun with these arguments and this input."""
+    """Return a job script that runs srun with these arguments and this input."""
     from base64 import encodebytes
 
     step = shlex.join(["srun", *arguments])
@@ -120,7 +120,7 @@ def _script(arguments: Sequence[str], standard_input: bytes) -> str:
 
 
 def _print_output(transport: Transport, task_id: str, job_number: int, *, is_quiet: bool) -> bool:
-    """Print the output until the job has ended, and once why the job waits. Returns whether no output is missing."""
+    """Print the job's output until it finishes, explaining once why it is pending. Return False if output was lost."""
     files = {"stdout": sys.stdout.buffer, "stderr": sys.stderr.buffer}
     should_explain = not is_quiet
     is_complete = True
@@ -136,6 +136,6 @@ def _print_output(transport: Transport, task_id: str, job_number: int, *, is_qui
             if why["state"] in ("queued", "waiting", "scheduled"):
                 print(f"srun: job {job_number} queued and waiting: {why['text']}", file=sys.stderr, flush=True)
             elif why["state"] == "assigned":
-                continue  # Its worker may still return it.
+                continue  # Its worker may still reject it.
         should_explain = False
     return is_complete

@@ -1,4 +1,4 @@
-"""Generic resources, above all GPUs: the values of --gres, --gpus and --gpu-bind."""
+"""Parses generic resources, mainly GPUs: the values of --gres, --gpus and --gpu-bind."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ class GenericResource(NamedTuple):
 
 
 def generic_resources(text: str) -> list[GenericResource]:
-    """A value of --gres, such as `gpu:a100:2,fpga`. Raises ValueError."""
+    """Parse a --gres value such as `gpu:a100:2,fpga`. Raises ValueError."""
     if text.lower() == "none":
         return []
     return [_generic_resource(re.sub("^gres[/:]", "", item)) for item in values.words(text)]
 
 
 def gpus(text: str) -> list[GenericResource]:
-    """A value of --gpus, such as `2` or `a100:2`. Raises ValueError."""
+    """Parse a --gpus value such as `2` or `a100:2`. Raises ValueError."""
     return [_generic_resource(f"{GPU}:{item}") for item in values.words(text)]
 
 
 def _generic_resource(text: str) -> GenericResource:
-    """Read NAME[:MODEL][:COUNT], such as `gpu:a100:2`. Raises ValueError."""
+    """Parse NAME[:MODEL][:COUNT], such as `gpu:a100:2`. Raises ValueError."""
     name, *parts = re.split("[:=]", text.strip())
     amount = re.fullmatch(r"([0-9]{1,9})([KMG]?)", parts[-1].upper()) if parts else None
     models = parts[:-1] if amount else parts
@@ -49,16 +49,16 @@ def _generic_resource(text: str) -> GenericResource:
 
 
 class GpuBinding(NamedTuple):
-    """Which GPUs of a step each task sees. `numbers` are the numbers after the colon of --gpu-bind."""
+    """Which of a step's GPUs each task sees. `numbers` are the values after the colon in --gpu-bind."""
 
     kind: str = "none"
     numbers: Sequence[int] = ()
 
     def of_task(self, task: int, devices: Sequence[str]) -> list[str]:
-        """The GPUs of one task, out of the `devices` of its step. Raises IndexError.
+        """Select one task's GPUs from the step's `devices`. Raises IndexError.
 
-        With `per_task:N` each task gets N GPUs, and with `single:N` N tasks share each GPU. `map_gpu` has the index of
-        a GPU for each task, and `mask_gpu` a bit mask. Lists start over if there are more tasks.
+        With `per_task:N` each task gets N GPUs, and with `single:N` N tasks share each GPU. `map_gpu` lists a GPU index
+        per task, and `mask_gpu` a bit mask. Lists wrap around if there are more tasks.
         """
         if not devices or self.kind == "none":
             return list(devices)
@@ -73,7 +73,7 @@ class GpuBinding(NamedTuple):
 
 
 def gpu_binding(text: str) -> GpuBinding:
-    """A value of --gpu-bind. Raises ValueError."""
+    """Parse a --gpu-bind value. Raises ValueError."""
     kind, _, listed = text.lower().removeprefix("verbose").lstrip(",").removesuffix(",verbose").partition(":")
     if kind in ("", "none", "closest"):  # Tasks are not bound to CPUs, so no GPU is closer than another.
         return GpuBinding()

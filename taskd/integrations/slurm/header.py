@@ -11,18 +11,18 @@ from taskd.integrations.slurm.options import SBATCH
 from taskd.integrations.slurm.parser import GivenOptions
 
 DIRECTIVES = ("#SBATCH", "#SLURM")
-FOREIGN_DIRECTIVES = ("#PBS", "#BSUB")  # Slurm translates these lines, and taskd does not.
+FOREIGN_DIRECTIVES = ("#PBS", "#BSUB")  # Slurm translates these lines, but taskd does not.
 
 
 class ScriptHeader(NamedTuple):
-    """The options of a script. `foreign` is the kind of its lines for other batch systems, or empty."""
+    """A script's options. `foreign_directive` is another batch system's directive found in it (such as #PBS), or ""."""
 
     options: GivenOptions
     foreign: str
 
 
 def read_header(script: str) -> ScriptHeader:
-    """Read the lines before the first command. Raises InvalidRequest."""
+    """Parse the lines before the script's first command. Raises InvalidRequest."""
     if not script.startswith("#!"):
         raise InvalidRequest("this is not a batch script: begin it with the line #!/bin/bash")
     if "\r\n" in script:
@@ -45,7 +45,7 @@ def read_header(script: str) -> ScriptHeader:
 
 
 def _words(line: str, line_number: int) -> Iterator[str]:
-    """Split a line as Slurm does. Unlike in a shell, a # also begins a comment in the middle of a word."""
+    """Split a line into arguments as Slurm does. Unlike in a shell, # starts a comment even in the middle of a word."""
     word: str | None = None
     quote = ""
     characters = iter(line)
@@ -59,7 +59,7 @@ def _words(line: str, line_number: int) -> Iterator[str]:
             word = word or ""
         elif not quote and character == "#":
             break
-        elif not quote and character in string.whitespace:  # A no-break space is part of a word.
+        elif not quote and character in string.whitespace:  # A non-breaking space does not split arguments.
             if word is not None:
                 yield word
             word = None

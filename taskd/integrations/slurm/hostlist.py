@@ -1,4 +1,4 @@
-"""Lists of hosts with ranges, such as `lab[01-04,7],big`."""
+"""Expands and compresses host lists with ranges, such as `lab[01-04,7],big`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _ADVICE = "write names and ranges, such as lab[1-4,7],big"
 
 
 def expand(text: str) -> list[str]:
-    """The names that a list stands for, in order: `lab[1-2],big` gives lab1, lab2 and big. Raises ValueError."""
+    """Expand a host list in order: `lab[1-2],big` becomes lab1, lab2 and big. Raises ValueError."""
     item = r"(?:[^\s,\[\]]|\[[^\[\]]*\])+"
     if re.sub(item, "", text).strip(", \t\n"):
         raise ValueError(_ADVICE)
@@ -27,7 +27,7 @@ def expand(text: str) -> list[str]:
 
 
 def _numbers(text: str) -> list[str]:
-    """The numbers in a text such as `08-10,15`, with their leading zeros. Raises ValueError."""
+    """Expand ranges such as `08-10,15`, preserving leading zeros. Raises ValueError."""
     numbers: list[str] = []
     for part in text.split(","):
         found = re.fullmatch(r" *([0-9]{1,18})(?:-([0-9]{1,18}))? *", part)
@@ -48,7 +48,7 @@ def _check_count(count: int) -> None:
 
 
 def compress(hosts: Iterable[str]) -> str:
-    """The same names in the same order, with ranges for neighbours that differ only in their last number."""
+    """Format hosts as a host list, in order, merging adjacent names that differ only in their trailing number."""
     items = []
     for (prefix, has_number), names in groupby(hosts, key=_prefix):
         endings = [name.removeprefix(prefix) for name in names]
@@ -60,13 +60,13 @@ def compress(hosts: Iterable[str]) -> str:
 
 
 def _prefix(name: str) -> tuple[str, bool]:
-    """A name without its trailing digits, and whether it had any."""
+    """Return the name without its trailing digits, and whether it had any."""
     prefix = name.rstrip("0123456789")
     return prefix, prefix != name
 
 
 def _ranges(numbers: list[str]) -> str:
-    """The reverse of `_numbers`: consecutive numbers become a range."""
+    """Collapse consecutive numbers into ranges; the inverse of `_expand_numbers`."""
     runs: list[list[str]] = []
     successor = None  # the number that would continue the last run
     for number in numbers:

@@ -1,6 +1,6 @@
-"""The first process of a job. It sets up the environment and the output files, and runs the script.
+"""The job wrapper: a job's first process, which sets up the environment and output files and runs the script.
 
-It stays as the parent of the script, sends the signal of --signal, and ends as the script has ended. It needs only the
+It remains the script's parent, sends the --signal warning, and propagates the script's exit status. It uses only the
 standard library.
 """
 
@@ -28,15 +28,15 @@ from taskd.util.system import job_processes
 from taskd.util.system.programs import status_of, why_not_started
 
 CLUSTER_NAME = "taskd"
-SHARED_TMPDIR = "/tmp"  # noqa: S108  # only for a private directory inside it
-COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.
-LIMIT_MARGIN_S = 5.0  # The worker's time limit starts a little before this process does.
-# Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs of a machine would share the first cores.
+SHARED_TMPDIR = "/tmp"  # noqa: S108 # only used to create a private subdirectory
+COPIED_BYTES_MAX = 1 << 20  # How much of the tail of each output file is copied for `taskd logs`.
+LIMIT_MARGIN_S = 5.0  # The worker's timer starts slightly before this process does.
+# Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs on a machine would share the first cores.
 MPI_DEFAULTS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 
 
 def main(_: list[str]) -> NoReturn:
-    """Run the job that is on the standard input."""
+    """Run the job described on standard input."""
     with _private_tmpdir() as tmpdir:
         status = _run(tmpdir)
     end_like(status)
@@ -44,10 +44,10 @@ def main(_: list[str]) -> NoReturn:
 
 @contextmanager
 def _private_tmpdir() -> Iterator[str]:
-    """A directory in /tmp that only the job's user can enter, and that is removed after the block.
+    """Create a directory in /tmp that only the job's user can access, and remove it after the block.
 
-    The task's own TMPDIR is only the last resort. Containers do not see it, and its path can be too long for the
-    sockets of `multiprocessing`.
+    The task's own TMPDIR is only a fallback: containers cannot see it, and its path can be too long for
+    `multiprocessing` sockets.
     """
     path = f"{SHARED_TMPDIR}/taskd-job-{os.urandom(6).hex()}"
     try:
@@ -69,7 +69,7 @@ def _private_tmpdir() -> Iterator[str]:
 def _run(tmpdir: str) -> int:
     """Read the job from standard input, prepare its directory, variables and streams, and run its script.
 
-    Returns the exit code of the script, or its negative signal number.
+    Returns the script's exit code, or its negated signal number.
     """
     started_at = time.monotonic()
     job = JobInput.decode(sys.stdin.buffer.read())
@@ -81,7 +81,7 @@ def _run(tmpdir: str) -> int:
     script = _write_script(job.script, state_directory)
     os.environ.update(_environment(job, allocation, f"{state_directory}/bin", tmpdir))
 
-    # A stream is known by its descriptor: 0 is stdin, 1 is stdout, and 2 is stderr.
+    # Streams are keyed by file descriptor: 0 is stdin, 1 is stdout, and 2 is stderr.
     paths = {1: _stream_path(OUTPUT_VARIABLE), 2: _stream_path(ERROR_VARIABLE)}
     output_files = OutputFiles(appends=job.appends)
     try:
@@ -120,10 +120,10 @@ def _write_script(text: str, directory: str) -> str:
 
 
 def _environment(job: JobInput, allocation: JobAllocation, commands_directory: str, tmpdir: str) -> dict[str, str]:
-    """The environment variables of the script.
+    """Return the script's environment variables.
 
     Later sources override earlier ones: the worker, a login shell if requested, the submitter, and finally the
-    variables that describe this job and its machine. Slurm's commands come first in PATH.
+    variables that describe this job and its machine. The Slurm commands come first in PATH.
     """
     of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))}
     variables = MPI_DEFAULTS | dict(os.environ)
@@ -131,7 +131,7 @@ def _environment(job: JobInput, allocation: JobAllocation, commands_directory: s
         from taskd.integrations.slurm.login import login_environment
 
         variables |= login_environment()
-        variables.pop("TASKD_ACCESS", None)  # The commands of a job ask its own worker.
+        variables.pop("TASKD_ACCESS", None)  # Commands inside a job talk to its own worker.
     variables |= job.environment
     if "TMPDIR" not in job.environment or not os.access(variables["TMPDIR"], os.W_OK):
         variables["TMPDIR"] = tmpdir
@@ -143,9 +143,10 @@ def _environment(job: JobInput, allocation: JobAllocation, commands_directory: s
 
 
 def _write_bash_env(commands_directory: str, earlier: str) -> str:
-    """Write a file for $BASH_ENV that puts Slurm's commands back into PATH, and return its path.
+    """Write a $BASH_ENV file that puts the Slurm commands back into PATH, and return its path.
 
-    Debian's /etc/profile resets PATH for `bash -l`. The file then restores and reads the `earlier` $BASH_ENV.
+    This is needed because Debian's /etc/profile resets PATH for `bash -l`. The file also restores and sources
+    `previous_bash_env`.
     """
     with open(f"{commands_directory}/../bash_env", "x") as file:
         file.write(f"PATH={shlex.quote(commands_directory)}:$PATH\nexport BASH_ENV={shlex.quote(earlier)}\n")
@@ -154,7 +155,7 @@ def _write_bash_env(commands_directory: str, earlier: str) -> str:
 
 
 def _of_machine(allocation: JobAllocation) -> dict[str, str]:
-    """The variables that depend on where the job runs."""
+    """Return the variables that depend on where the job runs."""
     environ = os.environ
     host = allocation.host
     fitting_tasks = max(1, allocation.cpus // max(1, int(environ.get("SLURM_CPUS_PER_TASK", "1"))))
@@ -171,7 +172,7 @@ def _of_machine(allocation: JobAllocation) -> dict[str, str]:
         "SLURM_JOB_UID": str(os.getuid()),
         "SLURM_JOB_GID": str(os.getgid()),
         "SLURM_JOB_CPUS_PER_NODE": str(allocation.cpus),
-        # Open MPI and MPICH take their slots from this variable.
+        # Open MPI and MPICH read their slot count from this variable.
         "SLURM_TASKS_PER_NODE": environ.get("SLURM_NTASKS_PER_NODE") or environ.get("SLURM_NTASKS", str(fitting_tasks)),
         "SLURM_JOB_NUM_NODES": "1",
         "SLURM_NNODES": "1",
@@ -199,15 +200,15 @@ def _user_name() -> str:
 
 
 def _stream_path(variable: str) -> str:
-    """The file for a standard stream, from the pattern such as slurm-%j.out in this environment variable.
+    """Return a standard stream's path by expanding the pattern (such as slurm-%j.out) in this environment variable.
 
-    Empty for a job of srun, whose output goes to its submitter.
+    Returns "" for an srun job, whose output goes to its submitter.
     """
     return file_name(os.environ.get(variable, ""), without_inherited_array(os.environ))
 
 
 def _set_limits(wanted: Mapping[str, int]) -> None:
-    """Take the submitter's soft limits, as far as the hard limits of this machine allow."""
+    """Apply the submitter's soft limits, capped at this machine's hard limits."""
     for name, soft_limit in wanted.items():
         kind = vars(resource)[f"RLIMIT_{name}"]
         _, hard_limit = resource.getrlimit(kind)
@@ -223,10 +224,10 @@ def _fail(text: str, status: int, error_file: int) -> NoReturn:
 
 
 def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int) -> int:
-    """Wait for the script to end, and return its exit code or its negative signal number.
+    """Wait for the script to exit, and return its exit code or negated signal number.
 
-    Meanwhile, send the warning of --signal when it is due, and record a TERM from the worker as a cancellation. Signals
-    are awaited here instead of handled, because `spawn` has blocked them all.
+    Meanwhile, send the --signal warning when it is due, and record a SIGTERM from the worker as a cancellation. Signals
+    are awaited instead of handled, because `spawn` blocked them all.
     """
     limit_at = started_at + job.time_limit_s if job.time_limit_s else math.inf
     warn_at = limit_at - job.signal_before_s if job.signal else math.inf
@@ -250,21 +251,21 @@ def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int
 
 
 def _reap_script(pid: int) -> int | None:
-    """After SIGCHLD: the script's exit code or negative signal number. None if the script has not ended."""
+    """After SIGCHLD, return the script's exit code or negated signal number, or None if it has not exited."""
     changed_pid, status = os.waitpid(pid, os.WNOHANG)
     if changed_pid == 0:
         return None
     if not os.WIFSTOPPED(status):
         return os.waitstatus_to_exitcode(status)
-    # A stop is reported only if the script has made this process its tracer. Let it continue.
-    from taskd.util.system import linux  # ctypes would slow down the start of each job.
+    # A stop is reported only if the script made this process its tracer. Let it continue.
+    from taskd.util.system import linux  # Imported lazily: ctypes would slow down every job's startup.
 
     linux.stop_tracing(changed_pid, status)
     return None
 
 
 def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:
-    """Write the line for which users and programs search the output of a job that has stopped early."""
+    """Write Slurm's cancellation line, which users and tools search for in the output of a job that stopped early."""
     job = f"JOB {os.environ['SLURM_JOB_ID']} ON {os.environ['SLURMD_NODENAME']}"
     cause = " DUE TO TIME LIMIT" if is_time_up else ""
     line = f"slurmstepd: error: *** {job} CANCELLED AT {time.strftime('%Y-%m-%dT%H:%M:%S')}{cause} ***\n"
@@ -273,9 +274,9 @@ def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:
 
 
 def _copy_to_log(paths: Mapping[int, str], *, has_failed: bool) -> None:
-    """Copy the ends of the output files to our own streams, where `taskd logs` finds them."""
+    """Copy the tails of the output files to this process's streams, where `taskd logs` finds them."""
     streams = {path: stream for stream, path in paths.items()}
-    if len(streams) < len(paths):  # The one file has both streams. The reason of a failure is taken from stderr.
+    if len(streams) < len(paths):  # Both streams share one file. The failure reason is taken from stderr.
         streams[paths[1]] = 2 if has_failed else 1
     for path, stream in streams.items():
         if os.path.isfile(path):

@@ -1,4 +1,4 @@
-"""What sbatch tells the first process of a job. It travels as the standard input of the task."""
+"""The job description that sbatch passes to the job wrapper on the task's standard input."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import zlib
 from typing import NamedTuple
 
-# Variables of the task with the patterns of its files. They are there, and not in JobInput, so that scontrol sees them.
+# Task variables that hold the file name patterns. They are not part of JobInput, so that scontrol can see them.
 INPUT_VARIABLE = "SLURM_JOB_STDIN"
 OUTPUT_VARIABLE = "SLURM_JOB_STDOUT"
 ERROR_VARIABLE = "SLURM_JOB_STDERR"
@@ -17,7 +17,7 @@ class JobInput(NamedTuple):
 
     Attributes:
         environment: The submitter's variables.
-        needs_login: Whether they are added to the environment of a login.
+        needs_login: Whether to add them to a login shell's environment.
         limits: The submitter's soft limits, by names such as NOFILE. -1 means no limit.
         time_limit_s: 0 for no limit.
         signal: The signal that is sent `signal_before_s` before the time limit, or 0.

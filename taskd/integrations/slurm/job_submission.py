@@ -1,4 +1,4 @@
-"""Turns a job script and its options into a task, and submits the task. sbatch and srun both use this."""
+"""Builds a task from a job script and its options, and submits it. Shared by sbatch and srun."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ from taskd.integrations.slurm.table import printable
 from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
 from taskd.util.system.running_task import parent_field
 
-GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
-INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
+GRACE_S = 30  # Time between SIGTERM and SIGKILL, like Slurm's KillWait.
+# Larger input is uploaded as a file, because every array task stores a copy of inline input.
+INLINE_BYTES_MAX = 32 << 10
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
@@ -37,7 +38,7 @@ NOT_AS_SUBMITTER = (
     "the job will not see this directory, and its files will not appear here, because no worker runs it as you. "
     "To share it, see docs/how-to/slurm-scripts.md"
 )
-# Usual names of partitions with GPUs: general words, and models and architectures of NVIDIA and AMD.
+# Common names of GPU partitions: generic terms, and NVIDIA and AMD models and architectures.
 _GPU_PARTITION = re.compile(
     r"gpu|cuda|dgx|[rg]tx|tesla|titan|pascal|volta|turing|ampere|hopper|(?<![a-z])([ahpv][12]00|[al]40|mi[1-3]\d\d)",
     re.IGNORECASE,
@@ -45,7 +46,7 @@ _GPU_PARTITION = re.compile(
 
 
 def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
-    """The task as the API takes it, without its input. `argv` is only shown to users. Raises InvalidRequest."""
+    """Build the API submission, without its input. `argv` is for display only. Raises InvalidRequest."""
     resources = resources_of(options)
     _check_one_machine(options)
     queue = options.text(opt.PARTITION).partition(",")[0] or "default"
@@ -85,7 +86,7 @@ def _check_one_machine(options: GivenOptions) -> None:
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
         raise InvalidRequest("--ntasks is above --ntasks-per-node, but a job has one machine: give only one of them")
-    # Slurm takes all these machines, unless the options allow only one.
+    # Slurm allocates all listed machines, unless the options allow only one.
     hosts = options.get(opt.NODELIST) or ()
     allows_only_one = opt.NODES in options or options.get(opt.NTASKS) == 1
     if len(hosts) > 1 and not allows_only_one:
@@ -93,7 +94,6 @@ def _check_one_machine(options: GivenOptions) -> None:
 
 
 def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
-    """The number of CPUs to reserve for the whole job."""
     if options.get(opt.OVERCOMMIT):
         return resources.cpus
     # Slurm reserves for --ntasks-per-node even if --ntasks is lower, and mpirun starts that many ranks.
@@ -101,16 +101,16 @@ def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
 
 
 def _memory_bytes(options: GivenOptions, resources: ResourceRequest) -> int:
-    """The memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
+    """Return the memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
     if opt.EXCLUSIVE in options and opt.MEM not in options:
-        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of a machine that is not chosen yet.
+        return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of the machine, which is not chosen yet.
     return resources.memory_bytes
 
 
 def _host_constraints(options: GivenOptions) -> list[str]:
-    """The constraints of the task for --nodelist and --exclude. Raises InvalidRequest.
+    """Return the task constraints for --nodelist and --exclude. Raises InvalidRequest.
 
-    A machine must meet all constraints. So a long --exclude can be split into several, but --nodelist cannot.
+    A machine must satisfy all constraints, so a long --exclude can be split into several, but --nodelist cannot.
     """
     wanted = list(_in_parts(options.get(opt.NODELIST) or ()))
     if len(wanted) > 1:
@@ -120,7 +120,7 @@ def _host_constraints(options: GivenOptions) -> list[str]:
 
 
 def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
-    """The hosts, joined by commas, in parts that each fit into one constraint."""
+    """Yield comma-separated chunks of hosts that each fit into one constraint."""
     part: list[str] = []
     for host in hosts:
         is_full = len(part) == HOSTS_MAX or len(",".join([*part, host])) > HOSTS_CHARS_MAX
@@ -133,16 +133,16 @@ def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
 
 
 def _start_fields(options: GivenOptions, name: str) -> Json:
-    """The fields that decide when the job may start."""
+    """Return the task fields that determine when the job may start."""
     fields: Json = {"at": options.get(opt.BEGIN) or 0}
     if deadline_utc := options.get(opt.DEADLINE):
-        # Slurm's deadline is for the end of the job. That of taskd is for its start, in seconds from now.
+        # Slurm's deadline is for finishing the job; taskd's is for starting it, in seconds from now.
         fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
         if fields["deadline"] <= 0:
             raise InvalidRequest("the job cannot end before its --deadline: extend the deadline, or shorten --time")
     if dependencies := options.get(opt.DEPENDENCY):
         fields["after"] = dependencies.after
-        if dependencies.is_singleton:  # The name is hashed, because all users see the names of limits.
+        if dependencies.is_singleton:  # The name is hashed because limit names are visible to all users.
             fields["limits"] = [f"own/singleton-{zlib.crc32(os.fsencode(name))}:1"]
     return fields
 
@@ -150,8 +150,8 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
 def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) -> Json:
     """For `--dependency=singleton`, make the task wait for the user's unfinished jobs of the same name.
 
-    Returns any other task unchanged. The limit from `_start_fields` is not enough: it only keeps the task apart from
-    other singletons, such as one that is submitted at the same moment. Raises InvalidRequest, ApiError.
+    Other tasks are returned unchanged. The limit from `_start_fields` is not enough: it only prevents overlap with
+    other singletons, such as one submitted concurrently. Raises InvalidRequest, ApiError.
     """
     dependencies = options.get(opt.DEPENDENCY)
     if not (dependencies and dependencies.is_singleton):
@@ -168,7 +168,7 @@ def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) 
 
 
 def input_of(options: GivenOptions, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
-    """What the job's first process needs to run the script with these `variables`, without a login environment."""
+    """Build the job wrapper's input for running the script with `variables` and no login environment."""
     time_limit_s = options.get(opt.TIME) or 0
     warning = options.get(opt.SIGNAL) if time_limit_s else None
     propagated = options.get(opt.PROPAGATE)
@@ -187,7 +187,7 @@ def input_of(options: GivenOptions, script: str, arguments: Sequence[str], varia
 
 
 def _soft_limits(names: Iterable[str]) -> dict[str, int]:
-    """The soft resource limits of this process, for names such as NOFILE."""
+    """Return this process's soft resource limits for names such as NOFILE."""
     limits = {}
     for name in names:
         soft, _ = resource.getrlimit(vars(resource)[f"RLIMIT_{name}"])
@@ -196,10 +196,10 @@ def _soft_limits(names: Iterable[str]) -> dict[str, int]:
 
 
 def check_machines(transport: Transport, task: Json, command: str, other_way: Callable[[], str] | None = None) -> None:
-    """Refuse a job that no known machine could ever run, and warn if it has to wait for a machine that is away.
+    """Reject a job that no known machine could ever run, and warn if it must wait for an offline machine.
 
-    Also warns if only the name of its partition asks for a GPU, or if the job cannot get this directory. In that case
-    `other_way` gives the lines that follow the warning. Raises InvalidRequest, ApiError.
+    Also warn if the job uses a GPU-like partition name without requesting a GPU, or cannot access this directory. In
+    the latter case, `alternative_advice` supplies the lines after the warning. Raises InvalidRequest, ApiError.
     """
     if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
         warn(
@@ -233,7 +233,7 @@ def _explain_plan(transport: Transport, task: Json) -> Json:
 
 
 def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
-    """Submit the task with this input. Returns its id and its job number."""
+    """Submit the task with this input. Return its ID and job number."""
     send: Callable[[HttpRequest], bytes] = transport.request
     data = job.encode()
     if len(data) <= INLINE_BYTES_MAX:
@@ -241,7 +241,7 @@ def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
     else:
         import site
 
-        site.main()  # The commands start without installed packages, which only the transfer of files needs.
+        site.main()  # The commands start without site-packages, which only file uploads need.
         from taskd.client.files.task_files import TaskFiles
 
         files = TaskFiles(transport)
@@ -252,7 +252,7 @@ def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
 
 
 def exit_code(result: Json) -> int:
-    """The exit code of a command that has waited for a job with this result."""
+    """Return the exit code for a command that waited for a job with this result."""
     if result["state"] == "succeeded":
         return 0
     return result["exit_code"] or 1

@@ -1,4 +1,4 @@
-"""Jobs as the daemon lists them, and the filters that squeue, sacct and scancel have in common."""
+"""Jobs as listed by the daemon, and the filters shared by squeue, sacct and scancel."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskd.integrations.slurm.job_ids import JobId, job_ids
 from taskd.integrations.slurm.parser import GivenOptions, Option, flag, text_option
 
 LIST_TRIES = 3
-NUMBERS_MAX = 10_000  # The API takes no more numbers in one request.
+NUMBERS_MAX = 10_000  # The most job numbers that the API accepts per request.
 
 
 class JobState(NamedTuple):
@@ -29,7 +29,7 @@ PENDING = JobState("PD", "PENDING")
 RUNNING = JobState("R", "RUNNING")
 COMPLETING = JobState("CG", "COMPLETING")
 ACTIVE = (PENDING, RUNNING, COMPLETING)
-# By the state of a task. The states that are missing here are PENDING.
+# Keyed by task state. All other states map to PENDING.
 _STATES = {
     "running": RUNNING,
     "cancelling": COMPLETING,
@@ -39,13 +39,13 @@ _STATES = {
     "cancelled": JobState("CA", "CANCELLED"),
     "expired": JobState("DL", "DEADLINE"),
 }
-# By the outcome of a failed task's last attempt.
+# Keyed by the outcome of a failed task's last attempt.
 _FAILURES = {
     "oom": JobState("OOM", "OUT_OF_MEMORY"),
     "lost": JobState("NF", "NODE_FAIL"),
     "preempted": JobState("PR", "PREEMPTED"),
 }
-# Users may ask for these states, but no job of taskd has them.
+# Users may filter by these states, but taskd jobs never have them.
 _NEVER = (
     JobState("BF", "BOOT_FAIL"),
     JobState("CF", "CONFIGURING"),
@@ -65,7 +65,7 @@ _ALL_STATES = (PENDING, *_STATES.values(), *_FAILURES.values(), *_NEVER)
 
 
 class Job(NamedTuple):
-    """A job, an entry of an array, or several entries that wait. See JobView in taskd/schema/jobs.py."""
+    """A job, an array task, or several pending array tasks. See JobView in taskd/schema/jobs.py."""
 
     id: str
     number: int
@@ -105,7 +105,7 @@ class Job(NamedTuple):
 
     @property
     def slurm_state(self) -> JobState:
-        """Slurm's state for the state of the task. Some causes of failure have a state of their own."""
+        """The Slurm equivalent of the task's state. Some failure causes have a dedicated state."""
         if self.state == "failed" and self.outcome in _FAILURES:
             return _FAILURES[self.outcome]
         return _STATES.get(self.state, PENDING)
@@ -117,7 +117,7 @@ class Job(NamedTuple):
 
     @property
     def is_unwritten(self) -> bool:
-        """Whether this stands for entries that the leader has not created yet. `id` is then that of their array."""
+        """Whether this represents array tasks that the leader has not created yet. If so, `id` is the array's ID."""
         return self.number == self.array_number
 
     def all_indexes(self) -> Iterator[int]:
@@ -125,7 +125,7 @@ class Job(NamedTuple):
 
 
 def _parse_states(text: str) -> set[JobState]:
-    """Parse a list of job states, given by their codes or words, or ALL. Raises ValueError."""
+    """Parse a list of job state codes or names, or ALL. Raises ValueError."""
     if text.upper() == "ALL":
         return set(_ALL_STATES)
     by_name = {name: state for state in _ALL_STATES for name in state}
@@ -148,7 +148,7 @@ def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: 
 
 
 def list_option(name: str, short: str, what: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
-    """An option that filters jobs by a comma-separated list. `what` names the values in the help."""
+    """Create an option that filters jobs by a comma-separated list. `noun` describes the values in the help."""
     help = f"Only jobs with one of these {what}."
     return Option(name, short, read=values.words, value="LIST", aliases=aliases, variable=variable, help=help)
 
@@ -175,7 +175,7 @@ CLUSTERS = text_option("clusters", "M", aliases=["cluster"])
 
 
 class JobFilter(NamedTuple):
-    """Which jobs a command is about. None stands for any value."""
+    """Selects the jobs that a command applies to. None matches any value."""
 
     ids: Sequence[JobId] | None = None
     owners: Sequence[str] | None = None
@@ -187,7 +187,7 @@ class JobFilter(NamedTuple):
     states: Collection[JobState] | None = None
 
     def allows(self, job: Job) -> bool:
-        """Whether a job fits the fields that the daemon does not check."""
+        """Whether a job matches the fields that the daemon does not filter on."""
         pairs: list[tuple[Collection[object] | None, object]] = [
             (self.names, job.name),
             (self.accounts, job.labels.get("account", "")),
@@ -200,7 +200,7 @@ class JobFilter(NamedTuple):
 
 
 def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | None:
-    """The users that --me and --user name. `option` is the command's --user."""
+    """Return the users selected by --me and --user. `option` is the command's --user option."""
     if options.get(ME):
         return ["me"]
     users = options.get(option)
@@ -208,7 +208,7 @@ def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | N
 
 
 def _user_name(user: str) -> str:
-    """The name for a value of --user, which may be a numeric uid. An unknown uid stays as it is."""
+    """Resolve a --user value, which may be a numeric UID, to a name. An unknown UID is returned unchanged."""
     try:
         return pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user
     except (KeyError, OverflowError):
@@ -216,7 +216,7 @@ def _user_name(user: str) -> str:
 
 
 def ids_in(words: Iterable[str]) -> list[JobId]:
-    """The jobs that arguments name. Raises InvalidRequest."""
+    """Parse job IDs from command-line arguments. Raises InvalidRequest."""
     try:
         return job_ids(",".join(words))
     except ValueError as error:
@@ -224,16 +224,16 @@ def ids_in(words: Iterable[str]) -> list[JobId]:
 
 
 def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | None = None) -> list[Job]:
-    """The jobs that fit, oldest first, with one request.
+    """Fetch the matching jobs in one request, oldest first.
 
     Args:
-        ended_within_s: Leaves out jobs that ended longer ago. 0 leaves out all that have ended.
+        finished_within_s: Omit jobs that finished longer ago than this. 0 omits all finished jobs.
     """
     if wanted.ids == [] or wanted.owners == []:
         return []  # An empty variable in a script must not select all jobs.
     numbers = sorted({job_id.number for job_id in wanted.ids or ()})
     if len(numbers) > NUMBERS_MAX:
-        numbers = []  # All jobs are listed, and the named ones are picked below.
+        numbers = []  # List all jobs and filter by ID below.
     lines = _read_list(transport, {"numbers": numbers, "owners": wanted.owners or [], "ended_within": ended_within_s})
     jobs = [Job(*(fields[name] for name in Job._fields)) for fields in map(json.loads, lines)]
     if wanted.ids is not None:
@@ -244,7 +244,7 @@ def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | N
 
 
 def _read_list(transport: Transport, selection: Json) -> list[bytes]:
-    """Request the selected jobs as lines of JSON. Starts over if the connection breaks, as when the leader changes."""
+    """Request the selected jobs as JSON lines, starting over if the connection breaks, as during a failover."""
     for _ in range(LIST_TRIES - 1):
         try:
             return list(transport.lines(endpoints.jobs(selection)))
@@ -254,7 +254,7 @@ def _read_list(transport: Transport, selection: Json) -> list[bytes]:
 
 
 def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
-    """The jobs that `ids` name. A Job that stands for several entries is narrowed to the named indexes."""
+    """Yield the jobs selected by `ids`. A Job that represents several array tasks is narrowed to the given indexes."""
     whole = {job_id.number for job_id in ids if job_id.indexes is None}
     indexes: dict[int | None, set[int]] = {}
     for job_id in ids:
@@ -267,7 +267,7 @@ def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
 
 
 def each_entry(jobs: Iterable[Job]) -> Iterator[Job]:
-    """The same jobs, with one item for each entry of an array."""
+    """Yield the jobs with one item per array task."""
     for job in jobs:
         if job.is_unwritten:
             yield from (job._replace(indexes=[(index, index)], max_concurrent=0) for index in job.all_indexes())
@@ -276,7 +276,7 @@ def each_entry(jobs: Iterable[Job]) -> Iterator[Job]:
 
 
 def with_pending_entries_joined(jobs: Iterable[Job]) -> list[Job]:
-    """The same jobs, with one item for all pending entries of an array, after its other entries."""
+    """Return the jobs with each array's pending tasks merged into one item, placed after its other tasks."""
     by_job: dict[tuple[float, int], list[Job]] = {}
     for job in jobs:
         by_job.setdefault((job.submitted, job.array_number or job.number), []).append(job)

@@ -1,4 +1,4 @@
-"""The environment of a login, for jobs with --export=NONE."""
+"""Captures a login shell's environment, for jobs with --export=NONE."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ import subprocess
 import sys
 import tempfile
 
-LOGIN_S_MAX = 120  # as Slurm's GetEnvTimeout at large sites
+LOGIN_S_MAX = 120  # like Slurm's GetEnvTimeout at large sites
 FALLBACK_SHELL = "/bin/bash"
 
 
 def login_environment() -> dict[str, str]:
-    """The variables that the user's login shell exports. Ends the job with an error if the shell fails."""
+    """Return the variables that the user's login shell exports. Exits with an error if the shell fails."""
     shell = _login_shell()
-    # The variables go into a file, because profiles print greetings and start programs that keep pipes open.
+    # Write the variables to a file, because profiles print greetings and start programs that keep pipes open.
     with tempfile.NamedTemporaryFile() as file:
         try:
             subprocess.run(
-                ["-" + os.path.basename(shell), "-c", f"/usr/bin/env -0 > '{file.name}'"],  # The dash means a login.
+                ["-" + os.path.basename(shell), "-c", f"/usr/bin/env -0 > '{file.name}'"],  # Dash: a login shell.
                 executable=shell,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -33,9 +33,9 @@ def login_environment() -> dict[str, str]:
 
 
 def _login_shell() -> str:
-    """The user's login shell, or bash if the user is unknown or has no real shell."""
+    """Return the user's login shell, or bash if the user is unknown or has no real shell."""
     try:
         shell = pwd.getpwuid(os.getuid()).pw_shell
     except KeyError:
         return FALLBACK_SHELL
-    return shell if shell.endswith("sh") else FALLBACK_SHELL  # The users of the service have nologin.
+    return shell if shell.endswith("sh") else FALLBACK_SHELL  # Service accounts have nologin.

@@ -1,4 +1,4 @@
-"""Workers and queues, as the nodes and partitions that sinfo and scontrol show."""
+"""Presents workers and queues as the nodes and partitions that sinfo and scontrol show."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from taskd.client.transport import Transport
 from taskd.util.formats.natural_order import natural_key
 
 DEFAULT_PARTITION = "default"
-# Jobs use these labels through other options than --constraint, or not at all.
+# Jobs select these labels through options other than --constraint, or not at all.
 _NOT_FEATURES = re.compile(r"(software|python|taskd)\..*|files|host|node")
 
 
@@ -30,7 +30,7 @@ DOWN = NodeState("down", "down")
 
 
 class Machine(NamedTuple):
-    """A worker. Memory is in MiB. `reason` says why it takes no jobs, or is empty."""
+    """A worker. Memory is in MiB. `reason` is why it accepts no jobs, or empty if it does."""
 
     name: str
     state: NodeState
@@ -60,14 +60,14 @@ def machines(transport: Transport) -> list[Machine]:
 
 
 def partitions(transport: Transport) -> list[Partition]:
-    """The default queue first, then all that have settings or jobs."""
+    """Return the default queue, followed by all queues that have settings or jobs."""
     queues = json.loads(transport.request(endpoints.queues()))["queues"]
     is_paused = {DEFAULT_PARTITION: False} | {queue["name"]: queue["paused"] for queue in queues}
     return [Partition(name, not paused) for name, paused in is_paused.items() if name != "notify"]
 
 
 def _machine(node: Json) -> Machine:
-    """Convert a worker node of the API to Slurm's terms and units."""
+    """Convert a worker node from the API to Slurm's terms and units."""
     capacity = node["capacity"]
     reserved = {name: min(amount, capacity.get(name, 0)) for name, amount in node["reserved"].items()}
     usage = node["usage"]
@@ -89,7 +89,7 @@ def _machine(node: Json) -> Machine:
 
 
 def _state(node: Json) -> NodeState:
-    """Slurm's state for a connected worker, by whether it takes new jobs and how full it is."""
+    """Return the Slurm state of a connected worker, based on whether it accepts new jobs and how full it is."""
     if node["state"] != "up" or node["unavailable_reason"]:
         return DRAINING if node["running"] else DRAINED
     if not node["running"]:
@@ -99,7 +99,7 @@ def _state(node: Json) -> NodeState:
 
 
 def _reason(node: Json) -> str:
-    """Why a connected worker takes no jobs; empty if it does. For a drain without a message, this is its state."""
+    """Return why a connected worker accepts no jobs, or "" if it does. A drain without a message yields its state."""
     message: str = node["drain_reason"] or node["unavailable_reason"]
     if message or node["state"] == "up":
         return message
@@ -107,7 +107,7 @@ def _reason(node: Json) -> str:
 
 
 def _gres(amounts: dict[str, float]) -> str:
-    """The generic resources among these amounts as Slurm writes them, such as `gpu:2`."""
+    """Format the generic resources among these amounts in Slurm syntax, such as `gpu:2`."""
     texts = []
     for name, amount in amounts.items():
         if amount and name not in ("cpus", "memory", "pids"):

@@ -1,4 +1,4 @@
-"""The options --mail-type and --mail-user, as a notification of taskd (docs/how-to/notifications.md)."""
+"""Maps --mail-type and --mail-user to taskd notifications (docs/how-to/notifications.md)."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _AT_FAILURE = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})
 
 
 def notification_fields(options: GivenOptions, command: str) -> Json:
-    """The task's fields `notify` and `notify_on` for --mail-type; empty if no message is wanted or possible.
+    """Return the task's `notify` and `notify_on` fields for --mail-type, or {} if no message is requested or possible.
 
-    A message that cannot be sent causes only a warning, because the job can still run.
+    If a message cannot be sent, only warn, because the job can still run.
     """
     types = options.get(opt.MAIL_TYPE) or set()
     if not types - {"NONE"}:
@@ -37,9 +37,9 @@ def notification_fields(options: GivenOptions, command: str) -> Json:
 
 
 def _problem_of(address: str) -> str:
-    """What is wrong with a notification address; empty if nothing is.
+    """Return an error message for an invalid notification address, or "" if it is valid.
 
-    Only its form is checked, because loading Apprise, the library that sends messages, would take a second.
+    Only the syntax is checked, because importing Apprise (which sends the messages) would take a second.
     """
     from taskd.util.formats.notify_address import check_form
 
@@ -51,7 +51,7 @@ def _problem_of(address: str) -> str:
 
 
 def _with_recipient(address: str, recipient: str) -> str:
-    """A mailto:// address with this recipient in place of its field `to`."""
+    """Return the mailto:// address with its `to` field replaced by `recipient`."""
     from urllib.parse import quote
 
     server, _, query = address.partition("?")

@@ -1,4 +1,4 @@
-"""The entry point of Slurm's commands. Each command has a module of its own, which is loaded only when needed."""
+"""Entry point of the Slurm commands. Each command's module is imported only when needed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class CommandModule(Protocol):
 
 
 def main(arguments: list[str]) -> NoReturn:
-    """Run one command and end the process. The first argument is the name of the command."""
+    """Run the command named by the first argument, then exit."""
     name, *rest = arguments
     assert name in COMMANDS, name
     prepare_standard_streams()
@@ -35,11 +35,11 @@ def main(arguments: list[str]) -> NoReturn:
         text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error
         print(f"{name}: error: {text}", file=sys.stderr, flush=True)
         code = 1
-    os._exit(code)  # An orderly exit takes a tenth of the whole time.
+    os._exit(code)  # A clean interpreter shutdown would take a tenth of the total run time.
 
 
 def _run(command: CommandModule, arguments: Sequence[str]) -> int:
-    """Run a command and return its exit code. If the arguments ask for help or the version, print that instead."""
+    """Run a command and return its exit code, or print the help or version if the arguments request it."""
     try:
         return command.run(arguments)
     except HelpRequested as answer:

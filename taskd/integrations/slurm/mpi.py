@@ -1,7 +1,7 @@
-"""Makes sure that srun never starts an MPI program as several copies of rank 0.
+"""Ensures that srun never starts an MPI program as several independent instances of rank 0.
 
-MPICH and its relatives find each other through pmi.py. Open MPI needs a PMIx server, which srun does not have. Such a
-program is refused if it can be recognized, and otherwise fails in MPI_Init.
+The ranks of MPICH and its derivatives find each other through pmi.py. Open MPI needs a PMIx server, which srun does not
+provide. Such a program is rejected if it can be detected, and otherwise fails in MPI_Init.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from taskd.errors import InvalidRequest
 
 MISSING_COMPONENT = "start-this-program-with-mpirun-instead-of-srun"
-# The errors of Open MPI that show that srun has started it. They advise to rebuild Open MPI, which would not help.
+# Open MPI errors that indicate it was started by srun. They advise rebuilding Open MPI, which would not help.
 OPEN_MPI_SIGNS = (b"direct launched using", MISSING_COMPONENT.encode())
 LDD = "/usr/bin/ldd"
 LDD_S_MAX = 30
@@ -23,7 +23,7 @@ _NEEDS_PMIX = re.compile(rb"libopen-pal|libpmix")
 
 
 def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
-    """Raise InvalidRequest if the tasks of this command could not become one MPI world."""
+    """Raise InvalidRequest if this command's tasks could not form a single MPI world."""
     if mpi_type == "none":
         return  # The user wants separate processes.
     # The program may follow a wrapper such as `time` or `numactl`.
@@ -33,18 +33,18 @@ def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
 
 
 def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
-    """The variables by which an MPI library in this task finds the others, or fails."""
+    """Return the variables that make a task's MPI library either find the other ranks or fail."""
     return {
         "PMI_FD": str(pmi_descriptor),
         "PMI_RANK": str(rank),
         "PMI_SIZE": str(size),
-        # Open MPI prints the name of a component that it does not have, and aborts.
+        # Open MPI prints the name of an unknown component and aborts.
         "OMPI_MCA_pml": MISSING_COMPONENT,
     }
 
 
 def needs_pmix(path: str) -> bool:
-    """Whether this file is a program that is linked with Open MPI."""
+    """Whether this file is an executable linked against Open MPI."""
     if not (os.path.isfile(path) and os.access(path, os.X_OK | os.R_OK)):
         return False
     with open(path, "rb") as file:

@@ -1,6 +1,6 @@
 """The options of sbatch and srun. docs/reference/slurm-commands.md is generated from these tables.
 
-An option without `help` and without `refusal` has no effect. That is allowed only if it cannot change what a job
+An option with neither `help` nor `rejection` is ignored. That is allowed only if it cannot change what a job
 computes on one machine.
 """
 
@@ -33,7 +33,7 @@ def _name(text: str) -> str:
 
 
 def _whole_machine(text: str) -> str:
-    """Check the value of --exclusive, and refuse the forms that share the machine with some jobs."""
+    """Parse --exclusive, rejecting the forms that share the machine with some jobs."""
     if text.lower() in ("user", "mcs"):
         raise ValueError(
             "a job cannot exclude only some other jobs: write --exclusive for the whole machine, or remove it"
@@ -46,7 +46,7 @@ def _priority(text: str) -> int:
 
 
 def _mail_types(text: str) -> set[str]:
-    """Parse --mail-type: the events that should cause a message. Raises ValueError."""
+    """Parse --mail-type: the events that trigger a notification. Raises ValueError."""
     types = set(values.words(text.upper()))
     if not all(kind in MAIL_TYPES or kind.startswith("TIME_LIMIT") for kind in types):
         raise ValueError("write END, FAIL, ALL or NONE")
@@ -139,7 +139,7 @@ GPU_BIND = Option(
     help="Which GPUs each task of srun sees: none, closest, per_task:N, single:N, map_gpu:LIST, mask_gpu:LIST.",
 )
 
-# -- Where and when ----------------------------------------------------------------------------------------------------
+# -- Placement and timing ----------------------------------------------------------------------------------------------
 
 PARTITION = text_option(
     "partition",
@@ -191,7 +191,7 @@ SIGNAL = Option(
     help="A signal before the time limit, for the tasks of srun. With B: it is for the script.",
 )
 
-# -- The surroundings of the job ---------------------------------------------------------------------------------------
+# -- Job environment ---------------------------------------------------------------------------------------------------
 
 JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
 ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the label account.")
@@ -228,7 +228,7 @@ MAIL_TYPE = Option(
 )
 MAIL_USER = text_option("mail-user", value="ADDRESS", help="The recipient, if your notifications go out by mail.")
 QUIET = flag("quiet", "Q", help="Print only errors and warnings.")
-# The job only finds these in variables, because tasks are not bound to sockets or cores.
+# These only set variables, because tasks are not bound to sockets or cores.
 NTASKS_PER_CORE = text_option("ntasks-per-core", value="N", help="Only sets SLURM_NTASKS_PER_CORE.")
 NTASKS_PER_SOCKET = text_option("ntasks-per-socket", value="N", help="Only sets SLURM_NTASKS_PER_SOCKET.")
 THREADS_PER_CORE = text_option(
@@ -254,7 +254,7 @@ _OF_BOTH: list[Option[Any]] = [
     *(JOB_NAME, ACCOUNT, COMMENT, QOS, CHDIR, OUTPUT, ERROR, INPUT, OPEN_MODE, EXPORT, PROPAGATE),
     *(MAIL_TYPE, MAIL_USER, QUIET, NTASKS_PER_CORE, NTASKS_PER_SOCKET, THREADS_PER_CORE),
     text_option("clusters", "M", aliases=["cluster"]),  # There is only one cluster.
-    # Refused.
+    # Rejected.
     text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
     CONTAINER,
     text_option("gpus-per-socket", refusal="write --gpus=N"),
@@ -267,7 +267,7 @@ _OF_BOTH: list[Option[Any]] = [
     text_option("gid", refusal="remove the option, and write the command as sg GROUP 'COMMAND'"),
     BURST_BUFFER,
     text_option("bbf", refusal="there are no burst buffers, so copy the files in the script"),
-    # Without effect: binding, topology, several machines, accounting and power.
+    # Ignored: binding, topology, multi-node, accounting and power options.
     text_option("acctg-freq"),
     flag("contiguous"),
     text_option("core-spec", "S"),
@@ -299,7 +299,7 @@ _OF_BOTH: list[Option[Any]] = [
     text_option("wckey"),
 ]
 
-# -- Only sbatch -------------------------------------------------------------------------------------------------------
+# -- sbatch only -------------------------------------------------------------------------------------------------------
 
 ARRAY = Option(
     "array",
@@ -338,14 +338,14 @@ SBATCH = Command(
     ],
     runs_program=True,
 )
-# Of each group only one option applies, from the source with the highest priority.
+# Only one option of each group applies: the one from the source with the highest precedence.
 ALTERNATIVES: list[list[Option[Any]]] = [
     [MEM, MEM_PER_CPU, MEM_PER_GPU],
     [CPUS_PER_TASK, CPUS_PER_GPU],
     [REQUEUE, NO_REQUEUE],
 ]
 
-# -- Only srun ---------------------------------------------------------------------------------------------------------
+# -- srun only ---------------------------------------------------------------------------------------------------------
 
 EXACT = flag("exact", help="Each task takes one CPU, or those of -c. SLURM_CPUS_ON_NODE has those of the step.")
 OVERLAP = flag("overlap", help="Start at once, and share CPUs, GPUs and memory with other steps.")
@@ -398,7 +398,7 @@ SRUN = Command(
     ],
     runs_program=True,
 )
-# The defaults for the steps of one job. A job from that job does not inherit these variables.
+# Defaults for a job's steps. A job submitted from within that job does not inherit these variables.
 STEP_VARIABLES: dict[Option[Any], str] = {
     NTASKS: "SLURM_NTASKS",
     NTASKS_PER_NODE: "SLURM_NTASKS_PER_NODE",

@@ -1,4 +1,4 @@
-"""The files of --output, --error and --input, with the patterns that sbatch(1) describes."""
+"""Expands the sbatch(1) file name patterns of --output, --error and --input, and opens the output files."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ NO_ARRAY_INDEX = "4294967294"  # Slurm's value for %a outside of arrays.
 
 
 def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
-    """The variables of a running job, without SLURM_ARRAY_* unless the job is itself an entry of an array.
+    """Return a running job's variables, without SLURM_ARRAY_* unless the job is itself an array task.
 
-    A job inherits those variables if an entry has submitted it. They must not fill %A and %a in its file names.
+    A job submitted by an array task inherits those variables, but they must not fill in %A and %a in its file names.
     """
     if "TASKD_INDEX" in variables:
         return variables
@@ -22,7 +22,7 @@ def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def file_name(pattern: str, variables: Mapping[str, str]) -> str:
-    """The name for a pattern such as `%x-%4a.out`, from the variables SLURM_* of a job or a task."""
+    """Expand a file name pattern such as `%x-%4a.out`, using the SLURM_* variables of a job or task."""
     if "\\" in pattern:  # As in Slurm, a backslash turns off all replacements.
         return pattern.replace("\\", "")
     job = variables["SLURM_JOB_ID"]
@@ -42,9 +42,9 @@ def file_name(pattern: str, variables: Mapping[str, str]) -> str:
     }
 
     def replace(found: re.Match[str]) -> str:
-        """The text for one placeholder, such as %j. A width, as in %4a, pads a number with zeros."""
+        """Expand one placeholder, such as %j. A width, as in %4a, zero-pads a number."""
         width, letter = found.groups()
-        if not letter:  # Slurm drops the sign before a width that belongs to no letter.
+        if not letter:  # Slurm drops the % before a width that is not followed by a letter.
             return width or "%"
         text = replacements[letter]
         if width and text.isdecimal():
@@ -62,25 +62,26 @@ class OutputFiles:
         self._opened: dict[str, int | None] = {}
 
     def open(self, path: str) -> int | None:
-        """The descriptor for writing to a file, which is opened at its first use. Raises OSError.
+        """Return a writable descriptor for the file, opening it on first use. Raises OSError.
 
-        None means that the stream should not be redirected, because this machine lacks the submitter's directory.
+        Returns None if the stream should not be redirected, because this machine does not have the submitter's
+        directory.
         """
         if path not in self._opened:
             self._opened[path] = self._open(path)
         return self._opened[path]
 
     def _open(self, path: str) -> int | None:
-        """Open an output file, and create its directory if necessary. Raises OSError.
+        """Open an output file, creating its directory if necessary. Raises OSError.
 
-        A job that cannot enter its submitter's directory runs in the task's private one. For such a job, a relative
-        path or a failure gives None, and the output stays in the task's log.
+        A job that cannot enter its submitter's directory runs in the task's scratch directory. In that case, a relative
+        path or a failure returns None, and the output goes to the task's log.
         """
         lacks_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
         if lacks_directory and not os.path.isabs(path):
-            return None  # Nobody would look for the output in this directory.
+            return None  # The user would not look for the output in this directory.
         with suppress(OSError):
-            os.mkdir(os.path.dirname(path))  # Such as logs/, without which Slurm would lose the output.
+            os.mkdir(os.path.dirname(path))  # For example logs/; Slurm would lose the output if it is missing.
         try:
             return os.open(path, self._flags, 0o666)
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Reads command lines as Slurm does, with the rules of GNU getopt_long(3), from a table of options."""
+"""Table-driven command-line parser that follows GNU getopt_long(3), as Slurm does."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from taskd.errors import InvalidRequest
 Value = TypeVar("Value")
 Value_co = TypeVar("Value_co", covariant=True)
 
-# Programs choose their options by this version, so it names the Slurm whose behaviour the tests compare with.
+# Tools choose their options based on this version, so it is the Slurm version that the tests compare against.
 VERSION = "slurm-taskd 22.05.8"
 REFERENCE = "docs/reference/slurm-commands.md"
 
 
 class Option(Generic[Value_co]):
-    """One option of a command.
+    """A command-line option.
 
     Args:
         name: The long name, without dashes.
-        short: The letter of the short form, if there is one.
-        read: Converts the text of the value. Raises ValueError with a sentence that says what to write.
-        value: The name of the value in the help. Empty: the option takes no value.
-        implied: If set, the value is optional, and this text applies when it is missing.
-        help: What the option does here. Empty: it is accepted and has no effect, or it is refused.
-        refusal: If set, the option is refused with this advice.
+        short: The letter of the short form, if any.
+        read: Parses the value. Raises ValueError with a message that describes the valid values.
+        value: The metavar in the help. Empty if the option takes no value.
+        implied: If set, the value is optional and defaults to this.
+        help: What the option does in taskd. Empty if it is ignored or rejected.
+        rejection: If set, the option is rejected with this advice.
         variable: The environment variable that sets the option.
         aliases: Other long names.
-        adds_up: Whether repeated values are joined by commas. Otherwise the last value wins.
+        accumulates: Whether repeated values are joined with commas. Otherwise the last value wins.
     """
 
     def __init__(
@@ -66,12 +66,12 @@ class Option(Generic[Value_co]):
 
 
 def flag(name: str, short: str = "", *, help: str = "", refusal: str = "", variable: str = "") -> Option[bool]:
-    """An option without a value."""
+    """Create an option that takes no value."""
     return Option(name, short, read=_is_on, value="", help=help, refusal=refusal, variable=variable)
 
 
 def text_option(name: str, short: str = "", *, value: str = "VALUE", **fields: Any) -> Option[str]:
-    """An option whose value is any text. For `fields`, see Option."""
+    """Create an option that accepts any string. See Option for `fields`."""
     return Option(name, short, read=str, value=value, **fields)
 
 
@@ -80,7 +80,7 @@ def _is_on(text: str) -> bool:
 
 
 class GivenOptions:
-    """The options that were given, each with its text. Values are checked when they are set."""
+    """The options that were specified, with their raw values. Values are validated when set."""
 
     def __init__(self) -> None:
         self._texts: dict[Option[Any], str] = {}
@@ -92,15 +92,15 @@ class GivenOptions:
         return iter(self._texts)
 
     def get(self, option: Option[Value]) -> Value | None:
-        """The value of an option; None if it was not given."""
+        """Return the option's parsed value, or None if it was not specified."""
         return option.read(self._texts[option]) if option in self._texts else None
 
     def text(self, option: Option[Any]) -> str:
-        """The value of an option as the user wrote it; empty if it was not given."""
+        """Return the option's raw value, or "" if it was not specified."""
         return self._texts.get(option, "")
 
     def set(self, option: Option[Any], text: str) -> None:
-        """Record the text of an option. Raises InvalidRequest if the option is refused, or its value is invalid."""
+        """Set the option's raw value. Raises InvalidRequest if the option is unsupported or the value is invalid."""
         if option.refusal:
             raise InvalidRequest(f"--{option.name} is not supported: {option.refusal}")
         try:
@@ -111,8 +111,10 @@ class GivenOptions:
         self._texts[option] = f"{self._texts[option]},{text}" if is_added else text
 
     def update(self, stronger: GivenOptions, alternatives: Iterable[Sequence[Option[Any]]] = ()) -> None:
-        """Take over the options of a source that has priority. Any option of a group of `alternatives` replaces the
-        whole group."""
+        """Apply options from a higher-precedence source.
+
+        An override for any option in a group of `alternatives` replaces the whole group.
+        """
         for group in alternatives:
             if any(option in stronger for option in group):
                 self._texts = {option: text for option, text in self._texts.items() if option not in group}
@@ -122,9 +124,9 @@ class GivenOptions:
 def read_variables(
     variables: Mapping[str, Option[Any]], environ: Mapping[str, str], given: GivenOptions
 ) -> GivenOptions:
-    """The options that these variables set, apart from those in `given`. Raises InvalidRequest.
+    """Return the options set by these environment variables, except those in `cli_options`. Raises InvalidRequest.
 
-    Of two variables for one option, the later one wins.
+    If two variables set the same option, the later one wins.
     """
     options = GivenOptions()
     for variable, option in variables.items():
@@ -132,7 +134,7 @@ def read_variables(
         if not text or option in given:
             continue
         if option.refusal and not option.value and not _is_on(text):
-            continue  # A refused flag may be turned off.
+            continue  # Turning off an unsupported flag is allowed.
         try:
             options.set(option, text)
         except InvalidRequest as error:
@@ -141,7 +143,7 @@ def read_variables(
 
 
 class HelpRequested(Exception):
-    """The user has asked for the help or the version. The message is the answer."""
+    """The user requested the help or the version. The exception message is the text to print."""
 
 
 HELP = flag("help", help="Print this help.")
@@ -150,10 +152,10 @@ PRINT_VERSION = flag("version", "V", help="Print the version of Slurm whose beha
 
 
 class Command(NamedTuple):
-    """The syntax of one command.
+    """A command's syntax.
 
     Attributes:
-        runs_program: If True, the options end at the first other word, and the rest belongs to a program.
+        runs_program: If True, option parsing stops at the first positional argument; the rest belong to a program.
     """
 
     name: str
@@ -163,7 +165,7 @@ class Command(NamedTuple):
     runs_program: bool = False
 
     def parse(self, words: Sequence[str]) -> tuple[GivenOptions, list[str]]:
-        """The options, and the other words. Raises InvalidRequest, HelpRequested."""
+        """Return the options and the positional arguments. Raises InvalidRequest, HelpRequested."""
         options = GivenOptions()
         others: list[str] = []
         rest = list(reversed(words))
@@ -186,7 +188,7 @@ class Command(NamedTuple):
         return options, [*others, *reversed(rest)]
 
     def from_environment(self, environ: Mapping[str, str], given: GivenOptions) -> GivenOptions:
-        """The options that environment variables set, apart from those in `given`. Raises InvalidRequest."""
+        """Return the options set by environment variables, except those in `cli_options`. Raises InvalidRequest."""
         return read_variables({option.variable: option for option in self.options if option.variable}, environ, given)
 
     def help(self) -> str:
@@ -200,7 +202,7 @@ class Command(NamedTuple):
         return [*self.options, HELP, USAGE, PRINT_VERSION]
 
     def _read_long(self, word: str, rest: list[str], options: GivenOptions) -> None:
-        """Read --name or --name=value into `options`. A value in the next word is popped from the stack `rest`."""
+        """Parse --name or --name=value into `options`. A value in the next argument is popped from the `rest` stack."""
         name, equals, text = word[2:].partition("=")
         option = self._find_long(name)
         if equals and not option.value:
@@ -208,7 +210,7 @@ class Command(NamedTuple):
         options.set(option, text if equals else _value_after(option, rest))
 
     def _find_long(self, name: str) -> Option[Any]:
-        """The option with this long name or alias. As in Slurm, a unique prefix is enough. Raises InvalidRequest."""
+        """Look up an option by long name or alias. As in Slurm, a unique prefix is enough. Raises InvalidRequest."""
         by_name = {known: option for option in self._all_options() for known in (option.name, *option.aliases)}
         if name in by_name:
             return by_name[name]
@@ -224,7 +226,7 @@ class Command(NamedTuple):
         raise InvalidRequest(f"unrecognized option '--{name}': {advice}")
 
     def _read_short(self, word: str, rest: list[str], options: GivenOptions) -> None:
-        """Read one word with one or more short options, such as `-QWn4`."""
+        """Parse an argument that holds one or more short options, such as `-QWn4`."""
         for end, letter in enumerate(word[1:], 2):
             option = next((option for option in self._all_options() if option.short == letter), None)
             if option is None:
@@ -236,7 +238,7 @@ class Command(NamedTuple):
 
 
 def _value_after(option: Option[Any], rest: list[str]) -> str:
-    """The value of an option that has none in its own word. `rest` has the following words, the next one last."""
+    """Return the value of an option that has no attached value. `rest` is the remaining arguments, next one last."""
     if option.implied is not None:
         return option.implied
     if not option.value:

@@ -1,7 +1,7 @@
-"""A server for version 1 of the Process Management Interface, by which the ranks of MPICH find each other.
+"""A PMI-1 (Process Management Interface) server, through which MPICH ranks find each other.
 
-Each rank has a socket, on which it sends one request per line and waits for the answer. The wire protocol is described
-in RFC 13 of the Flux project, "Simple Process Manager Interface v1".
+Each rank has a socket on which it sends one request per line and waits for the response. The wire protocol is described
+in Flux RFC 13, "Simple Process Manager Interface v1".
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ STORE_NAME = "step"
 
 
 class PmiServer:
-    """The key-value store and the barrier of one step. One thread serves each rank.
+    """One step's key-value store and barrier. Each rank is served by its own thread.
 
     Attributes:
-        problem: Why the ranks cannot continue; empty while they can. The process gets SIGCHLD when it is set.
+        problem: Why the ranks cannot continue, or empty. Setting it sends SIGCHLD to this process.
     """
 
     def __init__(self, size: int) -> None:
@@ -31,7 +31,7 @@ class PmiServer:
         self._barrier = threading.Barrier(size)
         self._threads: list[threading.Thread] = []
         self._has_mpi = False  # whether any rank has sent a request
-        self._left_early: int | None = None  # a rank that has closed its socket without `finalize`
+        self._left_early: int | None = None  # a rank that closed its socket without `finalize`
 
     def connect(self, rank: int) -> int:
         """Create the socket for a rank, and return the descriptor that its process inherits. The caller closes it."""
@@ -44,7 +44,7 @@ class PmiServer:
             thread.start()
 
     def _serve(self, rank: int, connection: socket.socket) -> None:
-        """Answer the requests of one rank until it closes its socket, and note if it has left without `finalize`."""
+        """Serve one rank until it closes its socket, and record whether it did so without `finalize`."""
         command = ""
         with suppress(OSError), connection, connection.makefile("rb") as lines:
             while line := lines.readline(LINE_BYTES_MAX):
@@ -59,12 +59,12 @@ class PmiServer:
             self._fail_if_rank_left()
 
     def _fail_if_rank_left(self) -> None:
-        """Fail the step if a rank has left early, but only if the program uses MPI. Other programs never finalize."""
+        """Fail the step if a rank exited early, but only if the program uses MPI: other programs never finalize."""
         if self._has_mpi and self._left_early is not None:
             self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait forever")
 
     def _answer(self, rank: int, request: Mapping[str, str]) -> str:
-        """Carry out one request, and return the text of its answer after `cmd=`; empty if the step has to end."""
+        """Handle one request and return the response text after `cmd=`, or "" if the step must be terminated."""
         fixed = {
             "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=256 vallen_max=1024",
             "get_appnum": "appnum rc=0 appnum=0",
@@ -93,6 +93,6 @@ class PmiServer:
         return ""
 
     def _fail(self, problem: str) -> None:
-        """Record the first problem, on which the main thread terminates the step."""
+        """Record the first problem, which makes the main thread terminate the step."""
         self.problem = self.problem or problem
         os.kill(os.getpid(), signal.SIGCHLD)  # Wakes the main thread.

@@ -1,4 +1,4 @@
-"""Turns the options about tasks, CPUs, GPUs and memory into amounts, for a job or for a step."""
+"""Computes a job's or step's resource request from its task, CPU, GPU and memory options."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ GPU_OPTIONS = (opt.GRES, opt.GPUS, opt.GPUS_PER_NODE, opt.GPUS_PER_TASK)
 
 
 class ResourceRequest(NamedTuple):
-    """What a job or a step asks for.
+    """The resources that a job or step requests.
 
     Attributes:
         tasks: None if no option implies a number of tasks.
@@ -32,10 +32,10 @@ class ResourceRequest(NamedTuple):
 
 
 def resources_of(options: GivenOptions) -> ResourceRequest:
-    """The tasks, CPUs, GPUs and memory that the options ask for.
+    """Return the tasks, CPUs, GPUs and memory that the options request.
 
-    With --gpus-per-task or --ntasks-per-gpu, a missing number of tasks or GPUs is derived from the other one. Raises
-    InvalidRequest if the options contradict each other, or need several machines.
+    With --gpus-per-task or --ntasks-per-gpu, a missing task or GPU count is derived from the other. Raises
+    InvalidRequest if the options conflict or require several machines.
     """
     tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
     gpus = _gpus_for_job(options)
@@ -63,7 +63,7 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
 
 
 def _gpus_for_job(options: GivenOptions) -> int:
-    """The number of GPUs from --gpus-per-node or --gres, or else from --gpus. Raises InvalidRequest."""
+    """Return the GPU count from --gpus-per-node or --gres, or else from --gpus. Raises InvalidRequest."""
     per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     total = gpu_count(options, opt.GPUS)
     if per_node and total > per_node:
@@ -72,12 +72,12 @@ def _gpus_for_job(options: GivenOptions) -> int:
 
 
 def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> int:
-    """The GPUs that one option asks for."""
+    """Return the number of GPUs that one option requests."""
     return sum(resource.amount for resource in options.get(option) or () if resource.name == GPU)
 
 
 def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
-    """The fewest CPUs that satisfy --cpus-per-task, --cpus-per-gpu and --mincpus. With --overcommit, tasks share."""
+    """Return the fewest CPUs that satisfy --cpus-per-task, --cpus-per-gpu and --mincpus. --overcommit shares CPUs."""
     tasks_with_cpus = 1 if options.get(opt.OVERCOMMIT) else tasks
     return max(
         tasks_with_cpus * (options.get(opt.CPUS_PER_TASK) or 1),
@@ -87,7 +87,7 @@ def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
 
 
 def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
-    """The total memory for --mem, --mem-per-cpu or --mem-per-gpu; 0, which means no limit, without any of them."""
+    """Return the total memory from --mem, --mem-per-cpu or --mem-per-gpu, or 0 (no limit) if none is set."""
     factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
     given = [option for option in factors if option in options]
     if len(given) > 1:

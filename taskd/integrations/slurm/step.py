@@ -1,6 +1,6 @@
-"""srun inside a job: finds out what a step needs, waits until that is free, and prepares the tasks.
+"""srun inside a job: plans a step's resources, waits until they are free, and prepares its tasks.
 
-As in Slurm, a *step* is one call of srun, and its *tasks* are the copies of the program that it starts.
+As in Slurm, a step is one srun call, and its tasks are the instances of the program that it starts.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from taskd.integrations.slurm.step_tasks import StepTasks
 from taskd.util.system import job_processes
 from taskd.util.system.programs import exit_code_of_status, find_program
 
-NO_GPU = "-1"  # A number that no GPU has.
-_EXACT_CPU_OPTIONS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, a task of such a step has one CPU.
-# Tasks get these variables whatever --export says.
+NO_GPU = "-1"  # An index that matches no GPU.
+_EXACT_CPU_OPTIONS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, each task of such a step has one CPU.
+# Tasks get these variables regardless of --export.
 _ALWAYS_EXPORTED = ("SLURM", "TASKD_", "TMPDIR", "CUDA_DEVICE_ORDER", *GPU_VARIABLES)
 
 
 class StepPlan(NamedTuple):
-    """What a step needs. `gpus` is None if it names none: then it shares all GPUs of the job."""
+    """The resources that a step needs. `gpus` is None if unspecified; the step then shares all of the job's GPUs."""
 
     tasks: int
     cpus: int
@@ -58,7 +58,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     if plan.tasks > 1:
         mpi.check_program(options.text(opt.MPI), [program, *command[1:]], plan.tasks)
 
-    # A step inside a task of another step would wait for ever for the CPUs of its own parent.
+    # A step nested in another step's task would deadlock waiting for its parent's CPUs.
     overlaps = bool(options.get(opt.OVERLAP)) or "SLURM_STEP_ID" in os.environ
     demand = StepDemand() if overlaps else StepDemand(plan.cpus, plan.gpus or 0, plan.memory_bytes)
     share = _wait_for_share(directory, allocation, demand, options)
@@ -67,7 +67,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     if options.get(opt.PTY):
         return _run_at_terminal(program, command, environments)
     code = StepTasks(options, program, command, environments, allocation).run()
-    # A single task is tried, because it may not use MPI at all. Its output does not pass through srun.
+    # A single task is allowed to run, because it may not use MPI at all. Its output does not pass through srun.
     if code and plan.tasks == 1 and mpi.needs_pmix(program):
         print("srun: this is an Open MPI program. If MPI has failed, start it with mpirun instead", file=sys.stderr)
     return code
@@ -76,8 +76,8 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
 def _task_environments(
     options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
 ) -> list[dict[str, str]]:
-    """The environment variables of each task of a step, with its rank and its GPUs."""
-    # A step without GPUs of its own shares the visible ones: as many as it asks for, or all.
+    """Return the environment of each task in a step, including its rank and GPUs."""
+    # A step without dedicated GPUs shares the visible ones: as many as it requests, or all.
     gpus = share.gpus or _visible_gpus(allocation)[: plan.gpus]
     common = _step_variables(options, plan, share, allocation)
     environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
@@ -90,7 +90,7 @@ def _task_environments(
 def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
     """Run the tasks for --pty: task 0 gets this terminal, and the others get no input or output.
 
-    As in Slurm, the step ends with task 0. Returns the exit code of that task.
+    As in Slurm, the step finishes when task 0 exits. Returns that task's exit code.
     """
     from subprocess import DEVNULL, Popen
 
@@ -111,7 +111,7 @@ def _run_at_terminal(program: str, command: Sequence[str], environments: list[di
 
 
 def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
-    """The options of the command line, and for the rest what the job has asked for."""
+    """Return the command-line options, with defaults taken from the job's environment."""
     options = read_variables(opt.SRUN_VARIABLES_INSIDE_JOB, environ, given)
     options.update(given, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
     tasks = options.get(opt.NTASKS) or 0
@@ -125,12 +125,12 @@ def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptio
 
 
 def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping[str, str]) -> StepPlan:
-    """Work out the tasks, CPUs, GPUs and memory of a step. Raises InvalidRequest if its job cannot provide them."""
+    """Compute a step's tasks, CPUs, GPUs and memory. Raises InvalidRequest if the job cannot provide them."""
     resources = resources_of(options)
     tasks = resources.tasks or 1
     cpus = resources.cpus
     if not any(option in options for option in _EXACT_CPU_OPTIONS):
-        # Each task then has the CPUs that the job has asked for, if they suffice.
+        # Each task then gets the job's CPUs per task, if there are enough.
         of_job = environ.get("SLURM_CPUS_PER_TASK", "")
         cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
     if options.get(opt.OVERCOMMIT):
@@ -144,7 +144,7 @@ def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping
 
 
 def _binding(options: GivenOptions) -> GpuBinding:
-    """How the step's GPUs are divided among its tasks: by --gpu-bind, or as other options imply, or not at all."""
+    """Return how to divide the step's GPUs among its tasks: by --gpu-bind, as other options imply, or not at all."""
     if (binding := options.get(opt.GPU_BIND)) is not None:
         return binding
     if per_task := gpu_count(options, opt.GPUS_PER_TASK):
@@ -155,7 +155,7 @@ def _binding(options: GivenOptions) -> GpuBinding:
 
 
 def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
-    """An error message if the step needs more CPUs, GPUs or memory than its job has; otherwise empty."""
+    """Return an error message if the step needs more CPUs, GPUs or memory than the job has, else ""."""
     if plan.cpus > allocation.cpus:
         return (
             f"More processors requested than permitted. The step needs {plan.cpus} CPUs, and the job has "
@@ -172,7 +172,7 @@ def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
 
 
 def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str]) -> str:
-    """An error message if the options of a step rule out the job's machine; otherwise empty."""
+    """Return an error message if the step's options exclude the job's machine, else ""."""
     names = {host, environ.get("SLURMD_NODENAME", host)}
     wanted = options.get(opt.NODELIST) or names
     excluded = options.get(opt.EXCLUDE) or ()
@@ -182,7 +182,7 @@ def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str])
 
 
 def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDemand, options: GivenOptions) -> StepShare:
-    """Wait until other steps leave enough of the job's resources, and take them.
+    """Wait until enough of the job's resources are free, and acquire them.
 
     Raises InvalidRequest if that takes longer than --immediate allows.
     """
@@ -192,10 +192,10 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
             print("srun: the step waits until other steps of this job have ended", file=sys.stderr, flush=True)
 
     def give_up(number: int, frame: FrameType | None) -> None:
-        """The handler of the alarm that ends the wait when the time of --immediate is up."""
+        """Handle the SIGALRM that ends the wait when the --immediate timeout expires."""
         raise InvalidRequest("other steps use the job's resources: remove --immediate, or add --overlap")
 
-    for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning for the running tasks must not end a waiting step.
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning meant for running tasks must not kill a waiting step.
         signal.signal(number, lambda number, frame: None)
     signal.signal(signal.SIGALRM, give_up)
     signal.alarm(options.get(opt.IMMEDIATE) or 0)  # 0: no alarm
@@ -205,7 +205,7 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
 
 
 def _visible_gpus(allocation: JobAllocation) -> list[str]:
-    """The GPUs of the job, or those of the surrounding task if srun runs inside a step."""
+    """Return the job's GPUs, or the enclosing task's if srun runs inside a step."""
     of_task = os.environ.get("SLURM_STEP_GPUS")
     return of_task.split(",") if of_task else allocation.gpus
 
@@ -213,7 +213,7 @@ def _visible_gpus(allocation: JobAllocation) -> list[str]:
 def _step_variables(
     options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
 ) -> dict[str, str]:
-    """The environment that all tasks of a step share: what --export passes on, and SLURM_* about the step."""
+    """Return the environment shared by a step's tasks: the --export variables and the step's SLURM_* variables."""
     environ = os.environ
     export = export_of(options.text(opt.EXPORT), environ)
     variables = {name: value for name, value in environ.items() if export.is_all or name.startswith(_ALWAYS_EXPORTED)}
@@ -243,9 +243,9 @@ def _step_variables(
 
 
 def _gpu_variables(allocation: JobAllocation, of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
-    """The variables that restrict a task to its own GPUs, `of_task`, out of those of its step.
+    """Return the variables that restrict a task to `task_gpus`, a subset of its step's GPUs.
 
-    A variable such as CUDA_VISIBLE_DEVICES is set only if the job started with it, or the script has it now.
+    A variable such as CUDA_VISIBLE_DEVICES is set only if the job started with it or the script has since set it.
     """
     visible = ",".join(of_task)
     of_script = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)

@@ -1,6 +1,6 @@
-"""The standard streams of a step's tasks: the options --input, --output, --error and --label.
+"""Standard streams for a step's tasks: --input, --output, --error and --label.
 
-The value of the first three, here called `pattern`, is a file name pattern, `all`, `none`, or the number of the only
+The value of the first three, called `pattern` here, is a file name pattern, `all`, `none`, or the number of the only
 task that is connected to srun's own stream.
 """
 
@@ -37,10 +37,10 @@ class StepStreams:
         self._writers: list[threading.Thread] = []
         self._write_lock = threading.Lock()
         self._have_tasks_ended = False
-        self.shows_open_mpi = False  # whether a task has printed the error of Open MPI about srun
+        self.shows_open_mpi = False  # whether a task printed Open MPI's error about srun
 
     def open_for(self, task: int, variables: Mapping[str, str]) -> tuple[int, int, int]:
-        """The descriptors 0, 1 and 2 of a task. The caller closes them. Raises OSError."""
+        """Open a task's stdin, stdout and stderr. The caller closes the descriptors. Raises OSError."""
         output = self._options.text(opt.OUTPUT)
         error = self._options.text(opt.ERROR) or output
         return (
@@ -54,15 +54,15 @@ class StepStreams:
             thread.start()
 
     def finish(self) -> None:
-        """Wait until the output of the tasks is written. Call this when they have ended."""
+        """Wait until all task output is written. Call this after the tasks have exited."""
         self._have_tasks_ended = True
         for thread in self._writers:
             thread.join()
 
     def _open_input(self, task: int, variables: Mapping[str, str]) -> int:
-        """A new descriptor for a task's stdin: /dev/null, the file of --input, or srun's own input.
+        """Open a descriptor for a task's stdin: /dev/null, the --input file, or srun's own stdin.
 
-        If several tasks read srun's input from a file or a pipe, each gets a pipe with a full copy.
+        If several tasks read srun's stdin from a file or a pipe, each gets a pipe with a full copy.
         """
         pattern = self._options.text(opt.INPUT)
         if _is_left_out(pattern, task):
@@ -77,9 +77,9 @@ class StepStreams:
         return read_end
 
     def _open_output(self, pattern: str, stream: int, task: int, variables: Mapping[str, str]) -> int:
-        """A new descriptor for a task's stdout (`stream` 1) or stderr (2), which leads to a file or to srun's stream.
+        """Open a descriptor for a task's stdout (`stream` 1) or stderr (2), connected to a file or to srun's stream.
 
-        If lines need a label, or could mix with those of other tasks, it is a pipe from which a thread copies them.
+        If lines need a label or could interleave with other tasks' lines, it is a pipe that a thread copies from.
         """
         if _is_left_out(pattern, task):
             return os.open(os.devnull, os.O_WRONLY)
@@ -96,7 +96,7 @@ class StepStreams:
         return write_end
 
     def _copy_lines(self, source: int, target: int, label: bytes) -> None:
-        """Copy whole lines, so that those of different tasks are not mixed. A very long line is copied in pieces."""
+        """Copy whole lines, so that output from different tasks is not interleaved. Very long lines are split."""
         held = b""
         is_line_start = True
         # If the target fails, the pipe is closed, so the task gets SIGPIPE as if it wrote there itself.
@@ -114,7 +114,9 @@ class StepStreams:
                 self._write(target, _labelled(held + b"\n", label, is_line_start) if label else held)
 
     def _read_output(self, pipe: io.FileIO) -> bytes:
-        """The next output. Empty at its end, and after the end of the tasks even if a detached process has the pipe."""
+        """Read the next chunk. Return b"" at EOF, or once the tasks have exited even if a detached process holds the
+        pipe.
+        """
         waiting = select.poll()
         waiting.register(pipe, select.POLLIN)
         while True:
@@ -125,35 +127,34 @@ class StepStreams:
                 return b""
 
     def _write(self, target: int, data: bytes) -> None:
-        """Write output without interference from other threads, and note whether it has Open MPI's error about srun."""
+        """Write output under the lock, and record whether it contains Open MPI's error about srun."""
         self.shows_open_mpi |= any(sign in data for sign in OPEN_MPI_SIGNS)
         with self._write_lock, open(target, "wb", closefd=False) as file:
             file.write(data)
 
 
 def _labelled(text: bytes, label: bytes, is_line_start: bool) -> bytes:
-    """The text with the label at the start of each line."""
     return (label if is_line_start else b"") + text[:-1].replace(b"\n", b"\n" + label) + text[-1:]
 
 
 def _is_file(pattern: str) -> bool:
-    """Whether the value of an option is a file, and not a choice of tasks."""
+    """Whether an option value is a file name rather than a task selector."""
     return pattern.lower() not in ("", "all", "none") and not pattern.isdecimal()
 
 
 def _is_left_out(pattern: str, task: int) -> bool:
-    """Whether a task's stream is /dev/null, because the option says `none` or names another task."""
+    """Whether a task's stream is /dev/null, because the option is `none` or selects another task."""
     return pattern.lower() == "none" or (pattern.isdecimal() and int(pattern) != task)
 
 
 class SharedInput:
-    """The standard input of srun, of which each task gets a copy.
+    """Fans out srun's standard input to every task.
 
-    It is kept in a file, so that a task that reads nothing does not block the others.
+    The input is spooled to a file, so that a task that does not read it cannot block the others.
     """
 
     def __init__(self) -> None:
-        self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  # It is needed until the process ends.
+        self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 # Needed until the process exits.
         self._lock = threading.Lock()
 
     def copy_to(self, pipe: int) -> None:
@@ -166,7 +167,7 @@ class SharedInput:
                 offset += len(data)
 
     def _read(self, offset: int) -> bytes:
-        """The chunk of input at `offset`; empty at the end. The first thread to need it reads it into the spool."""
+        """Return the input chunk at `offset`, or b"" at EOF. The first thread to need it reads it into the spool."""
         if data := os.pread(self._spool.fileno(), CHUNK_BYTES, offset):
             return data
         with self._lock:

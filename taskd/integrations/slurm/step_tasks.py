@@ -1,4 +1,4 @@
-"""The processes of one step: starts them, passes signals on, and waits for their end."""
+"""Runs a step's processes: starts them, forwards signals, and waits for them to exit."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from taskd.integrations.slurm.step_streams import StepStreams
 from taskd.util.system import job_processes, linux
 from taskd.util.system.programs import exit_code_of_status, is_shell_script, why_not_started
 
-KILL_WAIT_S = 30.0  # The time between TERM and KILL when srun ends its tasks.
+KILL_WAIT_S = 30.0  # Time between SIGTERM and SIGKILL when srun terminates its tasks.
 LEFTOVERS_S = 2.0
 WAIT_S_MAX = 86_400.0
 _NOT_PASSED_ON = frozenset({signal.SIGCHLD, signal.SIGPIPE})
 
 
 class StepTasks:
-    """The tasks of a step. Each has a process group of its own, and one of `environments`."""
+    """A step's tasks: one per item of `environments`, each in its own process group."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class StepTasks:
         self._streams = StepStreams(options, len(environments))
         self._may_use_mpi = len(environments) > 1 and options.text(opt.MPI) != "none"
         self._pmi = PmiServer(len(environments))
-        self._running: dict[int, subprocess.Popen[bytes]] = {}  # by the number of the task
+        self._running: dict[int, subprocess.Popen[bytes]] = {}  # by task number
         self._groups: list[int] = []
         self._exit_code = 0
         self._terminate_at = time.monotonic() + (options.get(opt.TIME) or math.inf)
@@ -55,7 +55,7 @@ class StepTasks:
         self._is_terminating = False
 
     def run(self) -> int:
-        """Run all tasks to their end. Returns the highest exit code; a signal counts as 128 plus its number."""
+        """Run all tasks to completion and return the highest exit code. A signal counts as 128 plus its number."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it were ignored, the exit codes would be lost.
         try:
@@ -79,7 +79,7 @@ class StepTasks:
         return self._exit_code
 
     def _start_all(self) -> None:
-        """Start the process of each task. If one cannot start, report why and terminate those that have started."""
+        """Start every task. If one cannot start, report the reason and terminate those already started."""
         for task, environment in enumerate(self._environments):
             files = self._streams.open_for(task, environment)
             inherited = []
@@ -120,10 +120,10 @@ class StepTasks:
         )
 
     def _handle_next_event(self) -> None:
-        """Wait for a signal or the next deadline, and act on what has happened.
+        """Wait for a signal or the next deadline, and handle it.
 
-        Signals are passed on to the tasks, and ended tasks are collected. An MPI failure or a time limit terminates the
-        step, and KILL follows after KILL_WAIT_S.
+        Signals are forwarded to the tasks, and exited tasks are reaped. An MPI failure or a time limit terminates the
+        step, with SIGKILL after KILL_WAIT_S.
         """
         wait_s = min(self._terminate_at, self._kill_at) - time.monotonic()
         event = signal.sigtimedwait(signal.valid_signals(), max(0.0, min(wait_s, WAIT_S_MAX)))
@@ -158,7 +158,7 @@ class StepTasks:
             self._terminate_reason = f"task {task} ended {wait_s} s ago"
 
     def _wait_for_leftovers(self) -> None:
-        """Give processes such as `gzip` after `tee >(gzip)` a moment to finish."""
+        """Briefly wait for leftover processes, such as `gzip` in `tee >(gzip)`, to finish."""
         give_up_at = time.monotonic() + LEFTOVERS_S
         while any(map(_has_processes, self._groups)) and not self._is_terminating:
             if time.monotonic() > give_up_at:
@@ -167,7 +167,7 @@ class StepTasks:
             time.sleep(LEFTOVERS_S / 100)
 
     def _terminate(self, reason: str) -> None:
-        """Report the reason, send TERM to all tasks, and schedule KILL. Only the first call sends anything."""
+        """Report the reason, send SIGTERM to all tasks, and schedule SIGKILL. Only the first call sends anything."""
         self._terminate_at = math.inf
         if self._running and not self._is_terminating:
             self._is_terminating = True
@@ -177,7 +177,7 @@ class StepTasks:
 
     def _send_signal(self, number: int) -> None:
         for group in self._groups:
-            # The group of a task that has ended may be empty, and its number in use again.
+            # An exited task's process group may be empty and its ID reused.
             with suppress(ProcessLookupError, PermissionError):
                 if _is_in_own_session(group):
                     os.killpg(group, number)
@@ -192,15 +192,15 @@ def _has_processes(group: int) -> bool:
 
 
 def _is_in_own_session(group: int) -> bool:
-    """Whether a process group is still in srun's session, so that its number has not been reused by a stranger."""
+    """Whether a process group is still in srun's session, so its ID was not reused by an unrelated process."""
     try:
         return os.getsid(group) == os.getsid(0)
     except ProcessLookupError:
-        return True  # Its first process has ended, and Linux does not reuse the number while others remain.
+        return True  # The group leader exited, and Linux does not reuse the ID while members remain.
 
 
 def _prepare_task() -> None:
-    """Runs between fork and exec. The task dies with srun, and inherits no blocked or ignored signals."""
+    """Between fork and exec, make the task die with srun and inherit no blocked or ignored signals."""
     linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
     for number in (signal.SIGINT, signal.SIGQUIT):  # A shell ignores these for `srun ... &`.
         signal.signal(number, signal.SIG_DFL)

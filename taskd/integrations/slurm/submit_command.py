@@ -1,4 +1,4 @@
-"""The `taskd submit` command that does what a job would do, for clusters on which the job cannot see its directory."""
+"""Translates a job into the equivalent `taskd submit` command, for clusters where the job cannot see its directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskd.integrations.slurm import environment
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.parser import GivenOptions, Option
 
-# The command has an equal for these options, or they change only what sbatch itself prints. Any other is named.
+# These options have an equivalent or only affect sbatch's own output. Any other is reported as untranslated.
 _TRANSLATED: set[Option[Any]] = {
     *(opt.NODES, opt.NTASKS, opt.NTASKS_PER_NODE, opt.NTASKS_PER_GPU, opt.CPUS_PER_TASK, opt.CPUS_PER_GPU, opt.MINCPUS),
     *(opt.OVERCOMMIT, opt.EXCLUSIVE, opt.MEM, opt.MEM_PER_CPU, opt.MEM_PER_GPU),
@@ -29,7 +29,7 @@ _NEAREST: dict[Option[Any], str] = {
     opt.MAIL_TYPE: "see --notify",
     opt.SIGNAL: "the task gets TERM at its time limit",
 }
-# Programs often read these variables, so the task gets them even if the script does not name them.
+# Programs often read these variables, so the task gets them even if the script does not reference them.
 _ALWAYS_SET = re.compile(r"SLURM_ARRAY_TASK_.*|SLURM_CPUS_PER_TASK")
 _OF_EACH_MACHINE = re.compile(
     r"HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|TMPDIR|HOSTNAME|PATH|LD_LIBRARY_PATH|VIRTUAL_ENV|CONDA_.*|SLURM.*|_"
@@ -38,13 +38,13 @@ _SLURM_COMMAND = re.compile(r"\b(?:srun|sbatch|scontrol|scancel|squeue|sacct)\b"
 
 
 class SubmitCommand:
-    """The translation of one job.
+    """Translates one job into a `taskd submit` command.
 
     Args:
-        task: The job as the API takes it.
+        task: The job's API submission.
         script: The text of the job script.
-        words: The path of the script and its arguments. Empty for --wrap, and for a script from standard input.
-        environ: The submitter's variables.
+        script_argv: The script's path and arguments. Empty for --wrap and for a script read from standard input.
+        environ: The submitter's environment.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class SubmitCommand:
         self._named_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
 
     def advice(self) -> str:
-        """The text for the user: the equivalent `taskd submit` command, and the features of the job that it lacks."""
+        """Return a message with the equivalent `taskd submit` command and the job features that it cannot provide."""
         if not self._words and opt.WRAP not in self._options:
             return "For a command that sends this directory along, give sbatch the script as a file"
         words = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_words()]
@@ -74,7 +74,7 @@ class SubmitCommand:
         return "\n".join(lines)
 
     def _option_words(self) -> Iterator[str]:
-        """The options of `taskd submit` that set the same fields as the job's task has."""
+        """Yield the `taskd submit` options that reproduce the job's task fields."""
         task = self._task
         array = task.get("array", {})
         single = {
@@ -105,7 +105,9 @@ class SubmitCommand:
             yield "--exclusive"
 
     def _variables(self) -> Iterator[str]:
-        """The values of --env. The submitter's own variables are only named, because they may be passwords."""
+        """Yield the --env values. The submitter's variables are passed by name only, because they may hold
+        passwords.
+        """
         for name, value in self._task["env"].items():
             is_used = name in self._named_variables or _ALWAYS_SET.fullmatch(name)
             if is_used and name not in self._known_on_worker():
@@ -119,16 +121,16 @@ class SubmitCommand:
                 yield name
 
     def _known_on_worker(self) -> dict[str, str]:
-        """Slurm's variables whose values are known only on the worker, each with the shell expression for its value."""
+        """Map the Slurm variables whose values are known only on the worker to shell expressions for them."""
         variables = {"SLURM_ARRAY_TASK_ID": "$TASKD_INDEX"} if "array" in self._task else {}
         if "SLURM_SUBMIT_DIR" in self._named_variables:
             variables["SLURM_SUBMIT_DIR"] = "$PWD"
         return variables
 
     def _shell_line(self) -> str:
-        """The value of --shell: it sets the variables of `_known_on_worker`, and runs the script.
+        """Return the --shell value, which sets `_worker_variables` and runs the script.
 
-        The interpreter of the script's first line is called explicitly, because a job script need not be executable.
+        The shebang interpreter is invoked explicitly, because a job script need not be executable.
         """
         if self._words:
             arguments = [os.path.relpath(self._words[0]), *self._words[1:]]
@@ -141,7 +143,9 @@ class SubmitCommand:
         return " ".join([*assignments, "exec", command])
 
     def _untranslated(self) -> Iterator[str]:
-        """What the job uses and the command cannot offer: options, Slurm's variables and commands, and local paths."""
+        """Yield what the job uses but the command cannot provide: options, Slurm variables and commands, local
+        paths.
+        """
         for option in self._options:
             has_effect = bool(option.help)
             if has_effect and option not in _TRANSLATED:

@@ -1,4 +1,4 @@
-"""The options --format, --Format and --sort of squeue and sinfo."""
+"""Table formatting and sorting for squeue and sinfo: --format, --Format and --sort."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from taskd.errors import InvalidRequest
 
 Row = TypeVar("Row")
 
-DEFAULT_WIDTH = 20  # of a column of --Format
+DEFAULT_WIDTH = 20  # default column width for --Format
 
 
 class Column(NamedTuple, Generic[Row]):
@@ -29,14 +29,14 @@ class _Cell(NamedTuple, Generic[Row]):
     suffix: str
 
     def fitted(self, text: str) -> str:
-        """The text cut or padded to the cell's width, followed by the literal text that the format has after it."""
+        """Truncate or pad the text to the cell's width, and append the literal text that follows it in the format."""
         if self.width:
             text = text[: self.width].rjust(self.width) if self.is_right else text[: self.width].ljust(self.width)
         return text + self.suffix
 
 
 class Layout(Generic[Row]):
-    """How a line of a table is made."""
+    """The format of a table row."""
 
     def __init__(self, prefix: str, cells: Sequence[_Cell[Row]]) -> None:
         self._prefix = prefix
@@ -45,7 +45,7 @@ class Layout(Generic[Row]):
 
     @classmethod
     def by_letters(cls, template: str, columns: Sequence[Column[Row]]) -> Layout[Row]:
-        """The layout for a value of --format, such as `%.9i %j`. Raises InvalidRequest."""
+        """Parse a --format value such as `%.9i %j`. Raises InvalidRequest."""
         if template == "%all":
             template = "|".join(f"%{column.letter}" for column in columns if column.letter)
         prefix, *parts = re.split(r"%(\.?)-?([0-9]{0,4})([A-Za-z])", template)
@@ -61,7 +61,7 @@ class Layout(Generic[Row]):
 
     @classmethod
     def by_names(cls, template: str, columns: Sequence[Column[Row]]) -> Layout[Row]:
-        """The layout for a value of --Format, such as `JobID:.9,Name`. Raises InvalidRequest."""
+        """Parse a --Format value such as `JobID:.9,Name`. Raises InvalidRequest."""
         by_name = {name.lower(): column for column in columns for name in column.names}
         cells = []
         for field in filter(None, template.split(",")):
@@ -84,7 +84,7 @@ class Layout(Generic[Row]):
 
 
 def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
-    """Rows in the order of a value of --sort, such as `P,-t`. Raises InvalidRequest."""
+    """Sort rows by a --sort value such as `P,-t`. Raises InvalidRequest."""
     result = list(rows)
     # Sorting is stable, so the most significant column is sorted last.
     for minus, letter in reversed(re.findall(r"(-?)([A-Za-z])", order)):
@@ -94,7 +94,7 @@ def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]])
 
 
 def _sort_key(text: str) -> list[tuple[int, str]]:
-    """A key that sorts the texts of a column in natural order, with numbers compared by their values.
+    """Return a natural sort key for a cell, which compares numbers by value.
 
     Durations are first compared by their number of parts, so that 1:00:00 comes after 59:00.
     """
@@ -112,7 +112,7 @@ def _by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
 
 
 def printable(text: str) -> str:
-    """A text of another user without control characters, which could break a table or command the terminal."""
+    """Replace control characters in untrusted text, because they could break a table or control the terminal."""
     if text.isprintable():
         return text
     return "".join(letter if letter.isprintable() else "?" for letter in text)

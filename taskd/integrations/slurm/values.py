@@ -1,6 +1,6 @@
-"""The values of options: numbers, sizes, times and signals, in the forms that sbatch(1) describes.
+"""Parses and formats option values (numbers, sizes, times and signals) in the syntax of sbatch(1).
 
-Each reader raises ValueError with a sentence that says what to write.
+Parsers raise ValueError with a message that describes the valid values.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def integer(text: str) -> int:
 
 
 def count(text: str) -> int:
-    """A whole number from 0 on."""
+    """Parse a non-negative integer."""
     if integer(text) < 0:
         raise ValueError("write a number that is not negative")
     return int(text)
@@ -42,12 +42,12 @@ def positive(text: str) -> int:
 
 
 def words(text: str) -> list[str]:
-    """The items of a list with commas."""
+    """Split a comma-separated list, dropping empty items."""
     return [word for word in text.split(",") if word]
 
 
 def size_bytes(text: str) -> int:
-    """A size such as 4G. A number without a unit counts MiB."""
+    """Parse a size such as 4G. A number without a unit is in MiB."""
     found = re.fullmatch(r"([0-9]{1,12})(?:([KMGT])I?B?)?", text.strip().upper())
     if found is None:
         raise ValueError("write a whole number with a unit, such as 500M or 4G")
@@ -55,7 +55,7 @@ def size_bytes(text: str) -> int:
 
 
 def time_limit_s(text: str) -> int:
-    """A time limit: `90` minutes, `1:30:00`, or `2-12` for days and hours. Rounded up to minutes. 0: no limit."""
+    """Parse a time limit: `90` (minutes), `1:30:00`, or `2-12` (days-hours). Rounds up to minutes; 0 is unlimited."""
     if text.upper() in ("UNLIMITED", "INFINITE", "-1"):
         return 0
     found = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text.strip())
@@ -71,9 +71,9 @@ def time_limit_s(text: str) -> int:
 
 
 def instant_utc(text: str, *, is_past: bool = False) -> float:
-    """Seconds since 1970 for `now+1hour`, `now-2days`, `16:00`, `4pm`, `tomorrow` or `2027-01-20T12:34`, in local time.
+    """Parse a local time (`now+1hour`, `now-2days`, `16:00`, `4pm`, `tomorrow`, `2027-01-20T12:34`) as a Unix time.
 
-    A time without a date is the next such time, or with `is_past` that of today.
+    A time without a date means its next occurrence, or today if `is_past`.
     """
     from taskd.util.formats import values
 
@@ -97,12 +97,12 @@ def instant_utc(text: str, *, is_past: bool = False) -> float:
 
 
 def past_instant_utc(text: str) -> float:
-    """Like `instant_utc`, but a time without a date means today, as sacct needs it."""
+    """Like `parse_time_utc`, but a time without a date means today, as sacct requires."""
     return instant_utc(text, is_past=True)
 
 
 def signal_number(text: str) -> int:
-    """A signal by its number or its name, with or without SIG."""
+    """Parse a signal number or name, with or without SIG."""
     known = signal.Signals.__members__.get("SIG" + text.upper().removeprefix("SIG"))
     if known is not None:
         return int(known)
@@ -116,11 +116,11 @@ class WarningSignal(NamedTuple):
 
     number: int
     before_s: int
-    is_for_script: bool  # False: it is for the tasks of srun.
+    is_for_script: bool  # False: for the srun tasks
 
 
 def warning_signal(text: str) -> WarningSignal:
-    """A value of --signal, such as `B:USR1@90`."""
+    """Parse a --signal value such as `B:USR1@90`."""
     prefix, _, rest = text.rpartition(":")
     name, _, before = rest.partition("@")
     flags = set(prefix.upper())
@@ -131,7 +131,7 @@ def warning_signal(text: str) -> WarningSignal:
 
 
 class ArrayIndexes(NamedTuple):
-    """The entries of an array. `max_concurrent` is 0 if any number of them may run at the same time."""
+    """A parsed --array. `max_concurrent` is 0 if concurrency is unlimited."""
 
     indexes: list[int]
     step: int
@@ -139,7 +139,7 @@ class ArrayIndexes(NamedTuple):
 
 
 def array_indexes(text: str) -> ArrayIndexes:
-    """A value of --array, such as `1-300%20`, `1,5,8` or `0-99:10`."""
+    """Parse an --array value such as `1-300%20`, `1,5,8` or `0-99:10`."""
     found = re.fullmatch(r"\[?([-0-9,: ]+)\]?(?:%([0-9]+))?\]?", text.strip())
     if found is None:
         raise ValueError(_ARRAY_ADVICE)
@@ -160,7 +160,7 @@ def array_indexes(text: str) -> ArrayIndexes:
 
 
 def _index_range(text: str) -> range:
-    """One part of a value of --array: `5`, `1-300` or `0-99:10`."""
+    """Parse one item of an --array value: `5`, `1-300` or `0-99:10`."""
     found = re.fullmatch(r" *(?P<first>[0-9]+)(?:-(?P<last>[0-9]{1,9})(?::(?P<step>[0-9]+))?)? *", text)
     if found is None:
         raise ValueError(_ARRAY_ADVICE)
@@ -173,12 +173,12 @@ def _index_range(text: str) -> range:
 
 
 def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Numbers as ascending ranges that include both ends."""
+    """Collapse numbers into ascending inclusive ranges."""
     return joined_ranges((number, number) for number in numbers)
 
 
 def joined_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Ranges that do not overlap, in ascending order, with neighbours joined."""
+    """Sort non-overlapping ranges and merge adjacent ones."""
     joined: list[tuple[int, int]] = []
     previous_last = None
     for first, last in sorted(ranges):
@@ -191,12 +191,12 @@ def joined_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def ranges_text(ranges: Iterable[tuple[int, int]]) -> str:
-    """Ranges as text, such as `1-3,7`."""
+    """Format ranges, such as `1-3,7`."""
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
 def duration_text(seconds: float, *, is_short: bool = False) -> str:
-    """A duration such as `1-02:03:04` or `00:03:04`. If `is_short`, without leading zeros: `3:04`."""
+    """Format a duration, such as `1-02:03:04` or `00:03:04`. If `is_short`, omit leading zeros: `3:04`."""
     minutes, second = divmod(max(0, int(seconds)), 60)
     hours, minute = divmod(minutes, 60)
     days, hour = divmod(hours, 24)
@@ -208,7 +208,7 @@ def duration_text(seconds: float, *, is_short: bool = False) -> str:
 
 
 def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
-    """The local time, in the form that SLURM_TIME_FORMAT chooses."""
+    """Format a Unix time as local time, according to SLURM_TIME_FORMAT."""
     if not seconds:
         return missing
     form = os.environ.get("SLURM_TIME_FORMAT", "")
@@ -220,7 +220,7 @@ def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
 
 
 def _relative_form(instant: float, now_utc: float) -> str:
-    """The strftime format for SLURM_TIME_FORMAT=relative: the nearer the day, the less of the date is shown."""
+    """Return the strftime format for SLURM_TIME_FORMAT=relative: the nearer the day, the less of the date is shown."""
     from datetime import date
 
     day = date(*time.localtime(instant)[:3])
@@ -234,7 +234,7 @@ def _relative_form(instant: float, now_utc: float) -> str:
 
 
 def size_text(size: float) -> str:
-    """Bytes as `4G` or `500M`."""
+    """Format a byte count, such as `4G` or `500M`."""
     mebibytes = int(size) >> 20
     if mebibytes and mebibytes % 1024 == 0:
         return f"{mebibytes // 1024}G"

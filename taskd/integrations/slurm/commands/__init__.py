@@ -1,1 +1,1 @@
-"""One module for each command. Each has `COMMAND`, its syntax, and `run(arguments)`, which returns the exit code."""
+"""One module per command. Each defines `COMMAND`, its syntax, and `run(arguments)`, which returns the exit code."""

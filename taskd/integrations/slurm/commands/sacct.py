@@ -1,4 +1,4 @@
-"""sacct: lists jobs, also those that have ended."""
+"""sacct: lists jobs, including finished ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG_FORMAT = "JobID,JobName,Partition,MaxRSS,TotalCPU,NTasks,AllocCPUS,Elapsed,
 
 
 class AccountingField(NamedTuple):
-    """A column of sacct. A negative width aligns the text to the left."""
+    """An sacct column. A negative width means left-aligned."""
 
     name: str
     text: Callable[[Job], str]
@@ -75,7 +75,7 @@ FIELDS = [
     AccountingField("Timelimit", columns.time_limit),
     AccountingField("TimelimitRaw", columns.time_limit_minutes, 12),
 ]
-# taskd does not measure these. Slurm fills most of them only in the lines of steps.
+# taskd does not measure these. Slurm reports most of them only for steps.
 NOT_MEASURED = (
     "AveCPU",
     "AveRSS",
@@ -146,7 +146,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print the selected jobs as an aligned table, or with delimiters for --parsable. Returns the exit code."""
+    """Print the selected jobs as an aligned table, or delimited with --parsable. Return the exit code."""
     given, words = COMMAND.parse(arguments)
     if words:
         raise InvalidRequest(f"{words[0]} is not an option: to name a job, write --jobs={words[0]}")
@@ -172,7 +172,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _find(options: GivenOptions) -> list[Job]:
-    """The jobs that the options select. Without --jobs, the default is the caller's own jobs of today."""
+    """Return the jobs selected by the options. Without --jobs, default to the caller's jobs from today."""
     ids = options.get(jobs.JOBS)
     if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
         print("sacct: warning: steps are not recorded, so name only the job", file=sys.stderr)
@@ -193,14 +193,14 @@ def _find(options: GivenOptions) -> list[Job]:
     start_utc = options.get(STARTTIME) or (values.instant_utc("today") if ids is None else None)
     with connect() as transport:
         found = jobs.find_jobs(transport, wanted, None if start_utc is None else max(0.0, time.time() - start_utc))
-    if options.text(ENDTIME) == "now":  # The clock of this machine may be behind that of the leader.
+    if options.text(ENDTIME) == "now":  # The local clock may be behind the leader's.
         return found
     end_utc = options.get(ENDTIME)
     return [job for job in found if end_utc is None or job.submitted <= end_utc]
 
 
 def _fields(options: GivenOptions) -> list[AccountingField]:
-    """The columns that --format, --brief or --long ask for, or the default columns."""
+    """Return the columns requested by --format, --brief or --long, or the default columns."""
     template = options.text(FORMAT) or DEFAULT_FORMAT
     if options.get(BRIEF):
         template = BRIEF_FORMAT
@@ -212,7 +212,7 @@ def _fields(options: GivenOptions) -> list[AccountingField]:
 
 
 def _field(text: str) -> AccountingField:
-    """The field for a name, or for the beginning of a name, with an optional width such as `%30`."""
+    """Look up a field by name or name prefix, with an optional width such as `%30`."""
     name, _, width = text.lower().partition("%")
     known = [*FIELDS, *(AccountingField(name, columns.nothing) for name in NOT_MEASURED)]
     fitting = [field for field in known if name and field.name.lower().startswith(name)]
@@ -223,7 +223,7 @@ def _field(text: str) -> AccountingField:
 
 
 def _aligned(texts: Iterable[str], fields: Sequence[AccountingField]) -> str:
-    """One line of the table, with each text padded to the width of its field. A text that is cut ends with +."""
+    """Format one table row, padding each cell to its field's width. A truncated cell ends with +."""
     cells = []
     for text, field in zip(texts, fields, strict=True):
         width = abs(field.width)

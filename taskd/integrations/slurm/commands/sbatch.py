@@ -20,11 +20,11 @@ from taskd.integrations.slurm.mail import notification_fields
 from taskd.integrations.slurm.parser import GivenOptions
 
 COMMAND = opt.SBATCH
-SCRIPT_BYTES_MAX = 4 << 20  # as Slurm's max_script_size
+SCRIPT_BYTES_MAX = 4 << 20  # same as Slurm's max_script_size
 
 
 class JobScript(NamedTuple):
-    """`path` is the script's absolute path, or its default job name if it is not a file."""
+    """A job script. `path` is its absolute path, or the default job name if it is not a file."""
 
     text: str
     path: str
@@ -32,7 +32,7 @@ class JobScript(NamedTuple):
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Submit a job script and print its number. Returns 0, or with --wait the exit code of the job."""
+    """Submit a job script and print its number. Return 0, or the job's exit code with --wait."""
     given, words = COMMAND.parse(arguments)
     script = _read_script(given, words)
     options = all_options(script.text, given, os.environ)
@@ -56,14 +56,14 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _submit_advice(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
-    """Advice with the equivalent `taskd submit` command, for a job that would not see the current directory."""
+    """Suggest the equivalent `taskd submit` command for a job that would not see the current directory."""
     from taskd.integrations.slurm.submit_command import SubmitCommand
 
     return SubmitCommand(task, options, script.text, words, os.environ).advice()
 
 
 def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
-    """Wait for the job to end, and return its exit code. For an array, that is the highest code of its entries."""
+    """Wait for the job to finish and return its exit code. For an array, return the highest code of its tasks."""
     code = job_submission.exit_code(wait_for_result(transport, task_id))
     if not (code and is_array):
         return code
@@ -73,7 +73,7 @@ def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) ->
 
 
 def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
-    """The job script: the line of --wrap, the file that the first word names, or else standard input."""
+    """Read the job script from --wrap, the file given as the first argument, or else standard input."""
     if opt.WRAP in options:
         if words:
             raise InvalidRequest("--wrap takes no script and no arguments: put the whole line in quotation marks")
@@ -86,7 +86,10 @@ def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
 
 
 def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
-    """The options of the script, overridden by variables and then by the command line. Raises InvalidRequest."""
+    """Merge the options from the script, the environment and the command line, in increasing precedence.
+
+    Raises InvalidRequest.
+    """
     options, foreign = read_header(script)
     options.update(COMMAND.from_environment(environ, given), opt.ALTERNATIVES)
     options.update(given, opt.ALTERNATIVES)
@@ -99,7 +102,7 @@ def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) ->
 
 
 def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str]) -> tuple[Json, JobInput]:
-    """The task for the API, and its input. Raises InvalidRequest."""
+    """Build the task to submit and the job wrapper's input. Raises InvalidRequest."""
     name = options.text(opt.JOB_NAME) or os.path.basename(script.path)
     program = script.path if os.path.isabs(script.path) else name
     task = job_submission.task_of(options, name, [program, *script.arguments])

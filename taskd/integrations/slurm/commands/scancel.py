@@ -18,7 +18,7 @@ from taskd.integrations.slurm.jobs import Job, JobFilter
 from taskd.integrations.slurm.parser import Command, GivenOptions, Option, flag, text_option
 
 JOBS_AT_ONCE = 1000
-ENTRIES_AT_ONCE = 10_000  # The API takes no longer range.
+ENTRIES_AT_ONCE = 10_000  # The longest range that the API accepts.
 
 STATE = jobs.states_option("state", "t", aliases=["states"], variable="SCANCEL_STATE")
 USER = jobs.user_option(variable="SCANCEL_USER")
@@ -63,11 +63,11 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Cancel or signal the unfinished jobs that the arguments select. Returns 1 if that fails for any job."""
+    """Cancel or signal the unfinished jobs selected by the arguments. Return 1 if that fails for any job."""
     given, words = COMMAND.parse(arguments)
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[BATCH, FULL]])
-    # A variable alone chooses no jobs, or `scancel $JOB` with an empty $JOB could cancel all.
+    # Environment variables alone select no jobs; otherwise `scancel $JOB` with an empty $JOB could cancel everything.
     has_filter = any(option in given for option in FILTERS)
     if not words and not has_filter:
         raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
@@ -100,15 +100,15 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> Iterator[str]:
-    """Cancel jobs, and yield an error for each request that is refused.
+    """Cancel jobs, yielding an error message for each rejected request.
 
-    Only jobs that were named by id are cancelled a second time, which may kill them without their grace time.
+    Only jobs specified by ID are cancelled a second time, which may kill them without a grace period.
     """
     whole_arrays = _whole_arrays(found, wanted)
-    # An array must end before its running entries, because further entries would take their places.
+    # Cancel an array before its running tasks, or its pending tasks would take their place.
     requests = [[str(number)] for number in whole_arrays]
-    by_owner: dict[str, list[str]] = {}  # A request is refused as a whole if it names a job of another user.
-    for job in reversed(found):  # The newest go first, because they would start in the slots that become free.
+    by_owner: dict[str, list[str]] = {}  # A request is rejected as a whole if it includes another user's job.
+    for job in reversed(found):  # Newest first, because they would otherwise start in the freed slots.
         if job.array_number in whole_arrays:
             continue
         if job.is_unwritten:
@@ -127,7 +127,7 @@ def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> It
 
 
 def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
-    """The numbers of the arrays that can be cancelled as a whole, because no state, host or index narrows them."""
+    """Return the numbers of the arrays that can be cancelled whole, because no state, host or index filter applies."""
     if wanted.states is not None or wanted.hosts is not None:
         return set()
     arrays = {job.array_number for job in found if job.array_number is not None}
@@ -137,14 +137,14 @@ def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
 
 
 def _ranges_of_entries(job: Job) -> Iterator[str]:
-    """The entries that `job` stands for, as references such as ID.1-10000 that are small enough for the API."""
+    """Yield the array tasks that `job` represents, as references such as ID.1-10000 that fit the API's limit."""
     for first, last in job.indexes:
         for start in range(first, last + 1, ENTRIES_AT_ONCE):
             yield f"{job.id}.{start}-{min(last, start + ENTRIES_AT_ONCE - 1)}"
 
 
 def _target(options: GivenOptions, words: Sequence[str]) -> str:
-    """Which processes of a job get the signal. `words` are the ids as the user has typed them."""
+    """Return which of a job's processes receive the signal. `positionals` are the job IDs as the user typed them."""
     if options.get(FULL):
         return "all"
     if options.get(BATCH):
@@ -155,7 +155,7 @@ def _target(options: GivenOptions, words: Sequence[str]) -> str:
 
 
 def _send_signal(transport: Transport, found: Sequence[Job], number: int, target: str) -> Iterator[str]:
-    """Send a signal, and yield an error for each job that does not get it."""
+    """Send a signal, yielding an error message for each job that does not receive it."""
     reached: set[str] = set()
     running = [job for job in found if job.started]
     for start in range(0, len(running), JOBS_AT_ONCE):
@@ -167,7 +167,7 @@ def _send_signal(transport: Transport, found: Sequence[Job], number: int, target
 
 
 def _unknown_numbers(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[int]:
-    """The job numbers that the user has named and that do not exist, not even among the jobs that have ended."""
+    """Return the requested job numbers that do not exist, even among finished jobs."""
     seen = {number for job in found for number in (job.number, job.array_number)}
     missing = [job_id for job_id in wanted.ids or () if job_id.number not in seen]
     known = {

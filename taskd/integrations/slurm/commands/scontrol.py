@@ -1,4 +1,4 @@
-"""scontrol: shows jobs, machines and lists of hosts, and requeues jobs."""
+"""scontrol: shows jobs, machines and host lists, and requeues jobs."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from taskd.integrations.slurm.parser import Command, flag, text_option
 from taskd.integrations.slurm.table import printable
 from taskd.util.system import job_processes
 
-KEPT_S = 300  # `show job` without a number lists jobs for so long after their end.
+KEPT_S = 300  # `show job` without a number lists finished jobs for this long.
 REQUEUE_CHECK_S = 0.2
-DELIVERY_S = 2.0  # A request to requeue is repeated for this long if the job has already got its TERM.
-REQUEUE_S_MAX = 120.0  # A job has 30 s to end after TERM, and the leader may change meanwhile.
+DELIVERY_S = 2.0  # How long to repeat a requeue request if the job has already received SIGTERM.
+REQUEUE_S_MAX = 120.0  # A job has 30 s to exit after SIGTERM, and a failover may happen meanwhile.
 
-# The fields of one thing, line by line.
+# The fields of one job, node or partition, line by line.
 Description = Sequence[Mapping[str, object]]
 
 ONELINER = flag("oneliner", "o", help="Print each job, node or partition on one line.")
@@ -69,7 +69,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _show(kind: str, name: str, *, is_one_line: bool) -> None:
-    """Print the answer to `scontrol show KIND NAME`. Without a name, all jobs, nodes or partitions are shown."""
+    """Print the output of `scontrol show KIND NAME`. Without a name, show all jobs, nodes or partitions."""
     if kind in ("hostname", "hostnames"):
         print("\n".join(_hosts(name or os.environ.get("SLURM_JOB_NODELIST", ""))))
     elif kind == "hostlist":
@@ -87,7 +87,7 @@ def _show(kind: str, name: str, *, is_one_line: bool) -> None:
 
 
 def _hosts(text: str) -> list[str]:
-    """Expand a list of hosts such as lab[1-4]. Raises InvalidRequest if it is invalid or empty."""
+    """Expand a host list such as lab[1-4]. Raises InvalidRequest if it is invalid or empty."""
     try:
         hosts = hostlist.expand(text)
     except ValueError as error:
@@ -98,7 +98,7 @@ def _hosts(text: str) -> list[str]:
 
 
 def _describe_jobs(transport: Transport, name: str) -> Iterator[Description]:
-    """Describe the jobs with the ids in `name`, or without ids all unfinished and recently ended jobs."""
+    """Describe the jobs whose IDs are in `name`, or all unfinished and recently finished jobs if it is empty."""
     found = _named_jobs(transport, [name]) if name else jobs.find_jobs(transport, JobFilter(), KEPT_S)
     return map(_describe_job, jobs.with_pending_entries_joined(found))
 
@@ -158,7 +158,7 @@ def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
 
 
 def _describe_partitions(transport: Transport, name: str) -> Iterator[Description]:
-    """Describe the named partition, or all. Any name is valid, because a queue exists as soon as a job names it."""
+    """Describe one partition, or all. Any name is valid, because queues are created implicitly on first use."""
     is_up = dict(partitions(transport))
     members = machines(transport)
     for partition in [name] if name else is_up:
@@ -184,7 +184,7 @@ _DESCRIBERS: dict[str, Callable[[Transport, str], Iterator[Description]]] = {
 
 
 def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
-    """The jobs that arguments such as 123 or JobId=123 name. Raises InvalidRequest if a job does not exist."""
+    """Return the jobs specified by arguments such as 123 or JobId=123. Raises InvalidRequest if one does not exist."""
     ids = jobs.ids_in(word.lower().removeprefix("jobid=").removeprefix("job=") for word in words)
     found = jobs.find_jobs(transport, JobFilter(ids))
     known = {number for job in found for number in (job.number, job.array_number)}
@@ -198,10 +198,10 @@ def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
 
 
 def _requeue(words: Sequence[str]) -> None:
-    """Stop running jobs so that they start again. Raises InvalidRequest if that fails.
+    """Stop running jobs so that they restart. Raises InvalidRequest on failure.
 
-    Returns only when their attempts have ended, or when this process gets the TERM for its own job. A script that
-    requeues itself and then exits must not end before its worker has the request, or the job would count as finished.
+    Blocks until their attempts finish, or until this process receives the SIGTERM for its own job. A script that
+    requeues itself must not exit before its worker has the request, or the job would count as finished.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     with connect() as transport:
@@ -212,7 +212,7 @@ def _requeue(words: Sequence[str]) -> None:
             raise InvalidRequest(f"only a running job can be requeued. {advice}")
         started_at = time.monotonic()
         while True:
-            transport.request(endpoints.requeue_jobs(attempts))  # Repeated, because a change of leaders can lose it.
+            transport.request(endpoints.requeue_jobs(attempts))  # Repeated because a failover can lose it.
             if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_CHECK_S) is not None:
                 return
             if time.monotonic() > started_at + DELIVERY_S and _has_own_job_got_term(attempts):
@@ -230,10 +230,10 @@ def _requeue(words: Sequence[str]) -> None:
 
 
 def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:
-    """Whether this process runs inside one of the jobs to requeue, and that job has already received TERM.
+    """Whether this process runs inside one of the jobs to requeue, and that job has already received SIGTERM.
 
-    This happens if a script requeues itself at its time limit. No second TERM comes, so `_requeue` must not wait for
-    it.
+    This happens when a script requeues itself at its time limit. No second SIGTERM is sent, so `_requeue` must not wait
+    for one.
     """
     if os.environ.get("TASKD_TASK_ID") not in attempts:
         return False

@@ -1,4 +1,4 @@
-"""sinfo: lists partitions and machines. Each function that takes a MachineGroup gives the text of one column."""
+"""sinfo: lists partitions and machines. Each function that takes a MachineGroup formats one column."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ REASONS_FORMAT = "%40E %N"
 
 
 class MachineGroup(NamedTuple):
-    """The machines of a partition that share one line, because they are equal in all columns other than SUMS."""
+    """Machines of a partition that share one row because they match in every column except AGGREGATE_COLUMNS."""
 
     partition: Partition
     machines: list[Machine]
 
     @property
     def first(self) -> Machine:
-        """The machine whose values stand for the whole group; a placeholder if the group is empty."""
+        """The machine that represents the group, or a placeholder if the group is empty."""
         return self.machines[0] if self.machines else NO_MACHINE
 
 
@@ -47,7 +47,7 @@ NO_MACHINE = Machine("", IDLE._replace(code="n/a", word="n/a"), "", 0, 0, 0, 0, 
 
 
 def partition_with_star(group: MachineGroup) -> str:
-    """The name of the partition, with a * if it is the default one."""
+    """Return the partition name, with a * if it is the default partition."""
     return f"{DEFAULT_PARTITION}*" if group.partition.name == DEFAULT_PARTITION else group.partition.name
 
 
@@ -121,19 +121,19 @@ def node_count(group: MachineGroup) -> str:
 
 
 def node_counts(group: MachineGroup) -> str:
-    """Allocated, idle, other and all machines."""
+    """Format the machine counts as allocated/idle/other/total."""
     allocated = sum(machine.state in (MIXED, ALLOCATED) for machine in group.machines)
     idle = sum(machine.state is IDLE for machine in group.machines)
     return f"{allocated}/{idle}/{len(group.machines) - allocated - idle}/{len(group.machines)}"
 
 
 def allocated_and_idle(group: MachineGroup) -> str:
-    """The numbers of allocated and idle machines, such as 3/5."""
+    """Format the machine counts as allocated/idle, such as 3/5."""
     return node_counts(group).rsplit("/", 2)[0]
 
 
 def cpu_counts(group: MachineGroup) -> str:
-    """Allocated, idle, other and all CPUs."""
+    """Format the CPU counts as allocated/idle/other/total."""
     total = sum(machine.cpus for machine in group.machines)
     allocated = sum(machine.cpus_used for machine in group.machines)
     idle = sum(machine.cpus - machine.cpus_used for machine in group.machines if not machine.reason)
@@ -198,7 +198,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print a line for each group of equal machines in each partition. Returns the exit code."""
+    """Print one line per group of identical machines in each partition. Return the exit code."""
     given, words = COMMAND.parse(arguments)
     if words:
         raise InvalidRequest(f"{words[0]} is not an option: see sinfo --help")
@@ -208,7 +208,7 @@ def run(arguments: Sequence[str]) -> int:
     with connect() as transport:
         known = {partition.name: partition for partition in partitions(transport)}
         chosen = [machine for machine in machines(transport) if _is_chosen(machine, options)]
-    # A queue exists as soon as a job names it.
+    # Any name is valid, because queues are created implicitly on first use.
     shown = [known.get(name, Partition(name, is_up=True)) for name in options.get(PARTITION) or known]
     groups = _groups(shown, chosen, layout, is_by_node=bool(options.get(NODE)))
     if not options.get(NOHEADER):
@@ -239,13 +239,13 @@ def _default_format(options: GivenOptions) -> str:
 
 
 def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
-    """Whether a machine passes the filters --list-reasons, --nodes and --states."""
+    """Whether a machine passes the --list-reasons, --nodes and --states filters."""
     if options.get(LIST_REASONS) and not machine.reason:
         return False
     names = options.get(NODES)
     if names and machine.name not in names:
         return False
-    # A state is a pair of a code and a word, and either may be named. Without --states, every machine matches.
+    # A state is a (code, name) pair, and either may be specified. Without --states, every machine matches.
     wanted_states = options.get(STATES) or machine.state
     return any(state.lower() in machine.state for state in wanted_states)
 
@@ -253,10 +253,10 @@ def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
 def _groups(
     shown: Iterable[Partition], chosen: Sequence[Machine], layout: Layout[MachineGroup], *, is_by_node: bool
 ) -> list[MachineGroup]:
-    """Group the chosen machines of each shown partition into the lines of the table.
+    """Group each partition's machines into table rows.
 
-    Machines share a line if they are equal in all columns of the layout other than SUMS, unless `is_by_node`. Without
-    any machines, each partition still gets an empty group.
+    Unless `is_by_node`, machines share a row if they match in every column of the layout except AGGREGATE_COLUMNS. If
+    there are no machines, each partition gets one empty group.
     """
     groups: dict[tuple[str, ...], MachineGroup] = {}
     for partition in shown:

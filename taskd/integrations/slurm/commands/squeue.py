@@ -1,4 +1,4 @@
-"""squeue: lists the jobs that wait or run."""
+"""squeue: lists pending and running jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.integrations.slurm.jobs import ACTIVE, PENDING, Job, JobFilter
 from taskd.integrations.slurm.parser import Command, GivenOptions, flag, text_option
 from taskd.integrations.slurm.table import Column, Layout, sorted_rows
 
-KEPT_S = 300.0  # With --states, jobs are listed for so long after their end, as with Slurm's MinJobAge.
+KEPT_S = 300.0  # With --states, finished jobs are listed for this long, like Slurm's MinJobAge.
 SHORT_FORMAT = "%.22i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG_FORMAT = "%.22i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 START_FORMAT = "%.22i %.9P %.8j %.8u %.2t %.19S %.6D %R"
@@ -109,7 +109,7 @@ COMMAND = Command(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print a table of the selected jobs, by default those that wait or run. Returns the exit code."""
+    """Print a table of the selected jobs, by default the pending and running ones. Return the exit code."""
     given, words = COMMAND.parse(arguments)
     options = COMMAND.from_environment(os.environ, given)
     options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, START]])
@@ -130,7 +130,7 @@ def run(arguments: Sequence[str]) -> int:
     except (NoDaemon, ApiError) as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
-        # JupyterHub takes a job for lost, unless the message begins with these words.
+        # JupyterHub considers a job lost unless the message starts with this exact text.
         print(f"slurm_load_jobs error: Unable to contact slurm controller: {error}", file=sys.stderr)
         return 1
     rows = jobs.each_entry(found) if options.get(ARRAY) else jobs.with_pending_entries_joined(found)
@@ -144,7 +144,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _find(wanted: JobFilter) -> list[Job]:
-    """The jobs that match the filter. Raises InvalidRequest if it names a single job that does not exist."""
+    """Return the jobs that match the filter. Raises InvalidRequest if it specifies a single, nonexistent job."""
     shows_ended = not set(wanted.states or ()) <= set(ACTIVE)
     ids = wanted.ids or []
     with connect() as transport:

@@ -1,4 +1,4 @@
-"""srun: runs a step inside a job. Outside of a job, it submits a job for that step and prints its output."""
+"""srun: runs a step inside a job. Outside a job, submits a job for the step and prints its output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ COMMAND = opt.SRUN
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run the command as a step of the surrounding job, or else as a new job. Returns its exit code."""
+    """Run the command as a step of the current job, or else as a new job. Return its exit code."""
     options, command = COMMAND.parse(arguments)
     if not command:
         raise InvalidRequest("no command is given. Example: srun -n 4 hostname")
