@@ -1,7 +1,6 @@
-"""Joins the series of the attempts of a task that has resumed, and chooses the x axis of a curve.
+"""Joins the metric series of a resumed task's attempts, and chooses each curve's x axis.
 
-A *series* has the points of one metric. An *axis* is a counter that the program prints with them: the epoch or the
-step.
+A series holds the points of one metric. An axis is a counter that the program prints with them: the epoch or the step.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ AXES: tuple[Axis, Axis] = ("epoch", "step")
 
 
 class AttemptSeries(NamedTuple):
-    """What one attempt has printed."""
+    """The metric series that one attempt printed."""
 
     series: dict[str, Series]
-    lacks_start: bool  # The start of its output, or all of it, cannot be read.
+    lacks_start: bool  # The start of its output, or all of it, is unavailable.
 
 
 def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
-    """One curve for each metric, joined across these attempts, which are given oldest first."""
+    """Build one curve per metric, joined across these attempts (oldest first)."""
     joined: dict[str, Series] = {}
     broken: set[str] = set()  # the names whose next point follows a gap
     for attempt in attempts:
@@ -59,7 +58,7 @@ def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
             : bisect_left(earlier.points, _position(first, order), key=lambda it: _position(it, order))
         ]
     if not kept:
-        # The counters do not show where the program has resumed, or whether it has. So no point is dropped.
+        # The counters do not show where or whether the program resumed, so keep all points.
         kept = list(earlier.points)
     last = kept[-1]
     if has_gap:
@@ -82,7 +81,7 @@ def _position(point: Point, axes: Sequence[Axis]) -> list[float]:
 
 
 def _curve(series: Series, points_max: int) -> Curve:
-    """Thin a series to about `points_max` points, and choose its x axis.
+    """Downsample a series to about `points_max` points, and choose its x axis.
 
     The axis with the most distinct values wins. If neither epoch nor step varies, the points are simply counted.
     """

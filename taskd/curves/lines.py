@@ -1,11 +1,11 @@
-"""The rule by which named numbers are read from one line of output. docs/reference/metrics.md describes it for users.
+"""Parses named numbers from one line of output. docs/reference/metrics.md describes the rules for users.
 
-For example, "Epoch 3 | val | loss: 0.31" has the position {"epoch": 3} and the metric {"val loss": 0.31}. An *axis* is
-a counter of the training: epoch or step. A *split* is a part of the data, such as "train" or "val".
+For example, "Epoch 3 | val | loss: 0.31" has the position {"epoch": 3} and the metric {"val loss": 0.31}. An axis is a
+training counter: epoch or step. A split is a subset of the data, such as "train" or "val".
 
-A JSON object or a Python dict is read by its keys. Any other line is cut at its numbers. The text before a number gives
-its name (`_label`), and is cached because it repeats from line to line. The text after a number can show that the
-number is not a value (`_is_value`), or only a part of a value (`_AMBIGUOUS`).
+A JSON object or Python dict is parsed by key. Any other line is split at its numbers. The text before a number gives
+its name (`_parse_label`), and is cached because it repeats from line to line. The text after a number can show that it
+is not a value (`_is_value`), or only part of one (`_AMBIGUOUS`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from taskd.util.formats.sizes import size_bytes
 
 Axis = Literal["epoch", "step"]
 
-_CONTEXT_CHARS = 80  # A name is looked for in this many characters before a number.
+_CONTEXT_CHARS = 80  # How far before a number to search for its name.
 _CACHED_MAX = 4096
 _NESTED_MAX = 8  # keys of nested objects in one name
 _NAME_WORDS = 3
-_REPEATED = " (2)"  # ends the name of the second number with that name in a line
+_REPEATED = " (2)"  # marks the second number with the same name in a line
 
 # -- Words -------------------------------------------------------------------------------------------------------------
 
@@ -37,7 +37,7 @@ _AXES: dict[str, Axis] = {
 }
 _NOT_AN_AXIS = frozenset({"best", "per", "max", "min", "num", "n", "start", "last", "s", "ms", "sec", "time"})
 _SPLITS = frozenset({"train", "training", "val", "valid", "validation", "test", "testing", "eval", "evaluation"})
-_WITHOUT_SPLIT = _SPLITS | {"dev", "lr", "learning", "grad"}  # These names have their own, or belong to none.
+_WITHOUT_SPLIT = _SPLITS | {"dev", "lr", "learning", "grad"}  # These names include a split, or belong to none.
 # After these words, a space is enough: "loss 0.31".
 _USUAL = frozenset({"loss", "acc", "accuracy", "lr", "ppl", "perplexity", "reward", "auc", "mse", "rmse", "mae"})
 # After these, a space is enough if the number has a fraction: "error 0.31", but not "error 404".
@@ -87,7 +87,7 @@ _NEXT_NAME = re.compile(
 )
 # The number is only the start of a longer token.
 _CONTINUED = re.compile(
-    r"[-:.][0-9]"  # a date, a time, a version or a place in a file
+    r"[-:.][0-9]"  # a date, a time, a version or a file location
     r"|/[0-9]+/"  # a date with slashes
     r"|%\|"  # the percentage of a progress bar
     rf"|(?!(?:{_ANY_UNIT}|x)\b)\w"  # letters that are not a unit, as in a hash
@@ -111,7 +111,7 @@ _SPLIT_BEHIND = re.compile(rf"%? ?\((?P<split>{'|'.join(sorted(_SPLITS))})\)", r
 
 # -- The text before a number ------------------------------------------------------------------------------------------
 
-# What stands between a name and its number.
+# The separator between a name and its number.
 _SEPARATOR = re.compile(
     r"(?P<remark> ?\([\w% -]{1,20}\)(?=\s*[=:]))?"  # as in "time (s): 3"
     r"(?: is| was)?"
@@ -133,7 +133,7 @@ _COUNT_IN_NAME = re.compile(r" (the|after|over) [0-9]+(?= [a-z ]{1,30}:)")  # "A
 _TABLE_ROW = re.compile(r"\s*[|│] *(?P<name>[^\s|│]+(?: [^\s|│]+)*) *[|│] *(?P<value>[^\s|│]+) *[|│]\s*")
 _OPTION = re.compile(" --[a-z]")
 _SOURCE_CODE = re.compile(
-    r" *[0-9]+ \| .*(?: = |;)"  # as compilers quote it, behind its line number and a bar
+    r" *[0-9]+ \| .*(?: = |;)"  # as compilers quote it, after a line number and a bar
     r"|\s(?:.*[;{]\Z|\s*for \()"  # indented, and with the punctuation of C
 )
 _COUNTER = re.compile(
@@ -160,17 +160,17 @@ class LineNumbers(NamedTuple):
 
 
 class _Label(NamedTuple):
-    """What the text before a number says about it."""
+    """The name and context of a number, parsed from the text before it."""
 
     name: str = ""  # empty if the number has none
     axis: Axis | None = None
-    split: str = ""  # a word such as "val", which holds for the rest of the line
-    takes_split: bool = False  # whether the split of the line is put before this name
+    split: str = ""  # a word such as "val", which applies to the rest of the line
+    takes_split: bool = False  # whether to prefix this name with the line's split
     needs_fraction: bool = False  # "rmse:0.31" is a metric, but "main.c:12" and "localhost:80" are not.
 
 
 def read_line(line: str) -> LineNumbers:
-    """The named numbers of a line that has no control characters."""
+    """Parse the named numbers in a line that has no control characters."""
     metrics: dict[str, float] = {}
     position: dict[Axis, float] = {}
     skipped = []
@@ -195,7 +195,7 @@ def read_line(line: str) -> LineNumbers:
 
 
 def _counter(line: str) -> float | None:
-    """The step that a line shows without a name: "[12]" at its start, or "12/400" in a progress bar."""
+    """Return a line's unnamed step counter: "[12]" at its start, or "12/400" in a progress bar."""
     found = _COUNTER.search(line)
     if found is None:
         return None
@@ -203,7 +203,7 @@ def _counter(line: str) -> float | None:
 
 
 def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
-    """The name, axis and text of each named number. A command line and source code have none.
+    """Yield the name, axis and text of each named number. Command lines and source code yield none.
 
     The text is empty if the value is ambiguous.
     """
@@ -250,9 +250,9 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
 
 
 def _in_base_unit(name: str, number: str, rest: str) -> str:
-    """The number in seconds or bytes, if the `rest` of its line begins with a unit.
+    """Convert a number to seconds or bytes if the `rest` of its line starts with a unit.
 
-    A name that states this unit, such as "time_ms", keeps its number.
+    The number is unchanged if the name already states that unit, as in "time_ms".
     """
     found = _UNIT.match(rest)
     if found is None or _NEXT_NAME.match(rest):
@@ -264,7 +264,7 @@ def _in_base_unit(name: str, number: str, rest: str) -> str:
 
 
 def _percentage(count: str, rest: str) -> str:
-    """For "9812/10000 (98%)", the text "98.12". Empty unless the line itself confirms that this is meant."""
+    """Return "98.12" for "9812/10000 (98%)", or "" unless the printed percentage confirms this reading."""
     found = _TOTAL_AND_PERCENTAGE.match(rest)
     if found is None or not count.isdigit():
         return ""
@@ -275,9 +275,9 @@ def _percentage(count: str, rest: str) -> str:
 
 @lru_cache(_CACHED_MAX)
 def _label(before: str) -> _Label:
-    """Find the name of a number in the text before it, which reaches back to the previous number.
+    """Parse a number's name from the text between it and the previous number.
 
-    Any words count as a name before "=" or ":". Before a mere space, only known words such as "loss" or "epoch" do.
+    Before "=" or ":", any words count as a name. Before a space, only known words such as "loss" or "epoch" do.
     """
     before = _SPACES.sub("  ", before)
     split = _last_split(before)
@@ -310,7 +310,7 @@ def _label(before: str) -> _Label:
 
 
 def _last_split(text: str) -> str:
-    """The last word that names a split, or an empty text. "Finished training" and "data/test" name none."""
+    """Return the last word that is a split, or "". "Finished training" and "data/test" do not count."""
     words: list[str] = _WORD_OR_PATH.findall(_END_OF_TRAINING.sub("", text))
     for word in reversed(words):
         if word.lower() in _SPLITS:
@@ -319,18 +319,18 @@ def _last_split(text: str) -> str:
 
 
 def _last_words(text: str) -> list[str]:
-    """The words at the end of a text that may belong to a name."""
+    """Return the trailing words of `text` that may be part of a name."""
     found = _LAST_WORDS.search(text)
     if found is None:
         return []
     words = [word for word in found[0].split(" ") if word not in _LOG_LEVELS]
     if found.start() == 0 and len(words) > 1:
-        del words[0]  # the unit of the number before
+        del words[0]  # the previous number's unit
     return words
 
 
 def _words_of_name(words: list[str], count: int) -> list[str]:
-    """The last `count` words, and those before them without which the name would mean something else."""
+    """Return the last `count` words, plus any preceding words that change the name's meaning."""
     start = max(0, len(words) - count)
     if _axis_of(" ".join(words[start:])):
         return words[start:]
@@ -352,7 +352,7 @@ def _is_score(word: str) -> bool:
 
 @lru_cache(_CACHED_MAX)
 def _axis_of(name: str) -> Axis | None:
-    """The axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
+    """Return the axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
     *others, last = _NAME_DELIMITER.split(name.lower())
     if any(word in _NOT_AN_AXIS or word in _USUAL for word in others):
         return None
@@ -364,7 +364,7 @@ def _numbers_in_object(line: str) -> Iterator[tuple[str, Axis | None, str]]:
 
     Nested names are joined with dots, and lists are skipped.
     """
-    keys: list[str] = []  # the current key of each open object. Changed by slices, because braces may not match.
+    keys: list[str] = []  # the current key of each open object. Updated by slice, because braces may be unbalanced.
     open_lists = 0
     previous = ""
     for part in _OBJECT_TOKEN.findall(line):

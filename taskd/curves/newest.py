@@ -1,6 +1,6 @@
-"""The newest and the final metrics of a command. Its shim reads them, so a flood of output costs no daemon time.
+"""Extracts a command's latest and final metrics. The shim does this, so a flood of output costs no daemon time.
 
-A *final number* is printed near the end of the output, and too rarely for a curve: a test accuracy, for example.
+A final number is printed near the end of the output and too rarely for a curve, such as a test accuracy.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from taskd.curves.queries import StreamSeries
 from taskd.curves.series import MetricReader, Series, most_telling, of_both_streams, shown
 from taskd.util.formats.limits import METRIC_NAME_CHARS_MAX, METRICS_MAX
 
-TAIL_BYTES = 32 << 10  # Only so much of what a stream has written since the last look is read: about 10 ms of work.
-FINAL_ROOM_MIN = 8  # So many final numbers are kept even if the curves alone would reach METRICS_MAX.
+TAIL_BYTES = 32 << 10  # At most this much new output is parsed per poll, which takes about 10 ms.
+FINAL_ROOM_MIN = 8  # This many final numbers are kept even if the curves alone reach METRICS_MAX.
 POINTS_KEPT = 16
-POINTS_COPIED = 250  # For a command with `resume`.
+POINTS_COPIED = 250
 
 
 class StreamTail:
-    """The end of one stream."""
+    """The tail of one output stream."""
 
     def __init__(self, points_max: int) -> None:
         self.reader = MetricReader(points_max)
@@ -48,20 +48,20 @@ class StreamTail:
             self.reader.end()
 
     def series(self) -> StreamSeries:
-        """The points so far. Later output does not change the returned value."""
+        """Return the points so far. Later output does not change the returned value."""
         series = most_telling(self.reader.series)
         return StreamSeries({name: replace(it, points=list(it.points)) for name, it in series.items()})
 
 
 class OutputTails:
-    """The ends of stdout and stderr of one command."""
+    """The tails of a command's stdout and stderr."""
 
     def __init__(self, points_max: int = POINTS_KEPT) -> None:
         self.streams = StreamTail(points_max), StreamTail(points_max)
         self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
 
     def read(self, *, has_ended: bool = False) -> bool:
-        """Update `metrics` from the new output. Returns whether they have changed."""
+        """Update `metrics` from the new output, and return whether they changed."""
         stdout, stderr = self.streams
         stdout.read(has_ended=has_ended)
         stderr.read(has_ended=has_ended)
@@ -74,12 +74,12 @@ class OutputTails:
         newest = {name: it.points[-1].value for name, it in most_telling(series, METRICS_MAX - len(final)).items()}
         before = self.metrics
         position = stdout.reader.newest_position or stderr.reader.newest_position
-        # Final numbers come first, because a narrow table leaves out its last columns.
+        # Final numbers come first, because a narrow table drops its last columns.
         self.metrics = dict([*sorted(position.items()), *final.items(), *newest.items()])
         return self.metrics != before
 
     def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:
-        """The final numbers of both streams. If there are too many to keep beside the curves, the last ones are kept.
+        """Return the final numbers of both streams. If too many to keep along with the curves, the last ones win.
 
         If the other stream has a different value under the same name, the name gets a suffix such as " (stderr)".
         """

@@ -1,7 +1,7 @@
-"""The process that reads curves from stored output. A daemon starts it at the first question, and it ends when idle.
+"""The subprocess that extracts curves from stored output. A daemon starts it on demand, and it exits when idle.
 
-Questions arrive as frames on the standard input, and each is answered after one turn of reading. Between questions,
-the process continues with the long streams that were asked for lately.
+Requests arrive as frames on stdin, and each gets a response after one time slice of reading. Between requests, the
+process reads ahead in the long streams that were requested recently.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from taskd.util.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.util.system.sparse_files import read_kept
 from taskd.version import VERSION
 
-TURN_S = 0.04  # One stream is read for this long at a time.
+TURN_S = 0.04  # How long one stream is read at a time.
 CHUNK_BYTES = 8 << 10
-SAVE_EVERY_BYTES = 4 << 20  # The points of a shorter stream are stored only if the memory is full.
-WANTED_S = 15.0  # Reading continues for this long after a question.
-PAUSE_S = 0.003  # The daemon sends its next question within this time, so a series of questions is not interrupted.
+SAVE_EVERY_BYTES = 4 << 20  # A shorter stream's points are saved only when they are evicted from memory.
+WANTED_S = 15.0  # Reading continues for this long after a request.
+PAUSE_S = 0.003  # The daemon sends its next request within this time, so read-ahead does not interrupt a burst.
 IDLE_S_MAX = 300.0
 STREAMS_MAX = 400  # in memory
 POINTS_MAX = 500_000  # in memory: about 80 MB
@@ -37,10 +37,10 @@ Source = StoredStream | RecordedStream
 
 
 class Reading(Struct):
-    """How far a stream was read. This is also the content of its cache file."""
+    """Progress in reading one stream. This is also the format of its cache file."""
 
     reader: MetricReader
-    version: str = VERSION  # The rule may change.
+    version: str = VERSION  # The parsing rules may change between versions.
     inode: int = 0
     offset: int = 0
     saved_offset: int = 0
@@ -49,18 +49,18 @@ class Reading(Struct):
 
 
 class Readings:
-    """The streams that were asked for lately."""
+    """An LRU cache of the read state of recently requested streams."""
 
     def __init__(self) -> None:
-        self._readings: dict[str | RecordedStream, tuple[Reading, int]] = {}  # with their points; the newest is last
-        self._unfinished: dict[StoredStream, float] = {}  # until when each is wanted; monotonic
+        self._readings: dict[str | RecordedStream, tuple[Reading, int]] = {}  # with point counts; newest last
+        self._unfinished: dict[StoredStream, float] = {}  # read-ahead deadlines; monotonic
 
     @property
     def has_work(self) -> bool:
         return bool(self._unfinished)
 
     def answer(self, source: Source, points_max: int) -> StreamSeries:
-        """Read a stream for one turn, and return the series found so far, thinned to about `points_max` points."""
+        """Read a stream for one time slice, and return its series so far, downsampled to about `points_max` points."""
         try:
             reading = self._read_and_cache(source, time.monotonic() + WANTED_S)
         except FileNotFoundError:
@@ -71,16 +71,16 @@ class Readings:
         return StreamSeries(series, reading.unread_bytes, reading.has_dropped)
 
     def work(self) -> None:
-        """Continue reading the next unfinished stream for one turn. The streams take turns."""
+        """Read the next unfinished stream for one time slice. Streams are served round-robin."""
         source = next(iter(self._unfinished))
-        with contextlib.suppress(OSError):  # The next question gets this error.
+        with contextlib.suppress(OSError):  # The next request gets this error.
             self._read_and_cache(source, self._unfinished.pop(source))
 
     def _read_and_cache(self, source: Source, wanted_until: float) -> Reading:
-        """Read more of a stream, and keep the progress in a least-recently-used cache. Raises OSError.
+        """Read more of a stream and cache the progress. Raises OSError.
 
-        A stream with unread bytes is queued for `work`, until `wanted_until`. Readings of files are saved to disk when
-        they are evicted from the cache.
+        A stream with unread bytes is queued for `read_ahead` until `read_ahead_until`. The state of a file is saved to
+        disk when it is evicted from the cache.
         """
         key = source.cache_path if isinstance(source, StoredStream) else source
         reading, _ = self._readings.pop(key, (None, 0))
@@ -107,10 +107,10 @@ def _read_recorded(source: RecordedStream) -> Reading:
 
 
 def _read_stored(source: StoredStream, reading: Reading | None) -> Reading:
-    """Read an output file for up to TURN_S of CPU time, and return how far it has been read. Raises OSError.
+    """Read an output file for up to TIME_SLICE_S of CPU time, and return the new state. Raises OSError.
 
-    Continues from `reading`, or else from the cache file. Starts over if the file was replaced or truncated, or if
-    another version of taskd has read it.
+    Continues from `state`, or else from the cache file. Starts over if the file was replaced or truncated, or was read
+    by another version of taskd.
     """
     with open(source.path, "rb", buffering=0) as file:
         status = os.fstat(file.fileno())
@@ -145,7 +145,7 @@ def _load(path: str) -> Reading | None:
 
 
 def _save(reading: Reading, path: str) -> None:
-    """Write a reading to its cache file, ignoring errors.
+    """Write a read state to its cache file, ignoring errors.
 
     The write need not be atomic: a partial file cannot be decoded, so its stream is simply read again.
     """
@@ -156,9 +156,9 @@ def _save(reading: Reading, path: str) -> None:
 
 
 def _for_answer(series: Series, points_max: int) -> Series:
-    """Thin a series, and fill in the counters that its first points lack.
+    """Downsample a series, and backfill the counters that its first points are missing.
 
-    A point printed before any epoch or step, such as a first validation, gets the first epoch or step that follows.
+    A point printed before any epoch or step, such as an initial validation, gets the first epoch or step that follows.
     """
     points = thinned(series.points, points_max)
     epoch = next((point.epoch for point in points if point.epoch is not None), None)
@@ -175,7 +175,7 @@ def _or_default(value: float | None, default: float | None) -> float | None:
 
 
 def main(arguments: list[str]) -> None:
-    """Answer questions from stdin, and read ahead between them. Return when stdin ends, or after IDLE_S_MAX idle."""
+    """Serve requests from stdin, reading ahead between them. Return at EOF, or after being idle for IDLE_S_MAX."""
     os.umask(0o077)
     with contextlib.suppress(OSError):
         os.nice(NICE)

@@ -1,4 +1,4 @@
-"""What is asked about one stream of output, and the answer. Both pass between nodes, and to the reading process."""
+"""Requests and responses about an output stream's curves, exchanged between nodes and with the reader process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from taskd.util.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
 
 class SeriesQuery(Struct, array_like=True, frozen=True):
-    """Asks a worker for the StreamSeries of an attempt."""
+    """A request to a worker for an attempt's StreamSeries."""
 
     task_id: TaskId
     attempt: Unsigned
@@ -21,32 +21,32 @@ class SeriesQuery(Struct, array_like=True, frozen=True):
 
 
 class StoredStream(Struct, array_like=True, frozen=True, tag=True):
-    """A stream in a file of this machine."""
+    """An output stream stored in a local file."""
 
     path: str
-    cache_path: str  # where the points of a long stream are kept. It stays the same when the stream's file is moved.
+    cache_path: str  # where a long stream's points are cached. Unchanged when the stream's file is moved.
     has_ended: bool
 
 
 class RecordedStream(Struct, array_like=True, frozen=True, tag=True):
-    """The end of a stream, from the report of its attempt."""
+    """The tail of an output stream, from its attempt's report."""
 
     data: bytes
     is_whole: bool
 
 
 class StreamSeries(Struct, array_like=True, frozen=True):
-    """The series of one stream, as far as it was read."""
+    """The series of one stream, as far as it has been read."""
 
     series: Annotated[dict[MetricName, Series], Meta(max_length=METRICS_MAX)] = {}
-    unread_bytes: Unsigned = 0  # Reading continues for a while after the answer.
-    has_dropped: bool = False  # A part of the stream was dropped before it could be read.
+    unread_bytes: Unsigned = 0  # Reading continues for a while after the response.
+    has_dropped: bool = False  # Part of the stream was dropped before it could be read.
     is_found: bool = True
-    is_readable: bool = True  # False after an error of the disk
+    is_readable: bool = True  # False after a disk error
 
 
 class CopiedStream(Struct, array_like=True, frozen=True):
-    """One stream of a command with `resume`, at the instant of a copy."""
+    """One stream of a `resume` command at the time of a snapshot."""
 
     found: StreamSeries
     tail: bytes
@@ -54,7 +54,7 @@ class CopiedStream(Struct, array_like=True, frozen=True):
 
 
 class CopiedOutput(Struct, array_like=True, frozen=True):
-    """The output that travels with a copy, so that it does not go with the machine."""
+    """The output that is stored with a snapshot, so that it survives the loss of the machine."""
 
     fence: str  # the fencing token of the attempt
     stdout: CopiedStream

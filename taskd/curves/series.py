@@ -1,4 +1,4 @@
-"""Turns one stream of output into a series of points for each metric. Memory is bounded, whatever the stream has."""
+"""Converts an output stream into a series of points per metric, in bounded memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from taskd.curves.lines import Axis, read_line
 from taskd.util.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
 POINTS_MIN = 3  # A name with fewer points has no curve.
-FINAL_LINES = 50  # So many lines are "near the end" of a stream. Progress bars and lines without letters do not count.
+# This many lines count as near the end of a stream, excluding progress bars and lines without letters.
+FINAL_LINES = 50
 NAMES_MAX = 200
 LINE_BYTES_MAX = 8 << 10  # Longer lines are skipped.
 BAR_INDENT = " " * 20
@@ -27,9 +28,9 @@ _is_python_problem = re.compile(r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning
 
 
 class Point(Struct, array_like=True, frozen=True, gc=False):
-    """One value of a metric, with the epoch and the step that the program had printed last."""
+    """One value of a metric, with the most recently printed epoch and step."""
 
-    number: Annotated[int, Meta(ge=1, le=1 << 53)]  # counts the points of its series, also those that were thinned out
+    number: Annotated[int, Meta(ge=1, le=1 << 53)]  # position in the series before downsampling
     epoch: float | None
     step: float | None
     value: float
@@ -41,16 +42,16 @@ class Series(Struct):
     points: Annotated[list[Point], Meta(min_length=1, max_length=2 * CURVE_POINTS_MAX)]
     unordered: set[Axis] = set()  # the axes that have gone backwards, such as a step that restarts in each epoch
     has_varied: bool = False
-    # The newest point only repeats a value: a progress bar has moved on, but may still show the previous result.
+    # The newest point only repeats a value: a progress bar advanced but may still show the previous result.
     ends_with_repeat: bool = False
 
     @property
     def size(self) -> int:
-        """The number of points before thinning."""
+        """The number of points before downsampling."""
         return self.points[-1].number
 
     def add(self, epoch: float | None, step: float | None, value: float, *, is_redrawn: bool) -> None:
-        """Append a point, and note whether the value has varied or a counter has gone backwards.
+        """Append a point, and record whether the value has varied or a counter has gone backwards.
 
         `is_redrawn` means that the value comes from a progress bar, which prints it many times. An unchanged value then
         adds only one point per epoch, or per step if there are no epochs. Such a point may be left over from the epoch
@@ -75,16 +76,16 @@ class Series(Struct):
 
 
 class MetricReader(Struct):
-    """The state of reading one stream. It can be stored, and continued later."""
+    """The parser state for one stream. It can be serialized and resumed later."""
 
-    points_max: int = CURVE_POINTS_MAX  # A series is thinned to this size when it has grown to twice as much.
+    points_max: int = CURVE_POINTS_MAX  # A series is downsampled to this size when it grows to twice as many.
     series: dict[str, Series] = {}
-    position: dict[Axis, float] = {}  # what the program has printed last
+    position: dict[Axis, float] = {}  # the most recently printed epoch and step
     newest_position: dict[Axis, float] = {}  # the position when a metric was last printed again
-    rest: bytes = b""  # the unfinished line, after the character that has ended the line before it
+    rest: bytes = b""  # the unfinished line, preceded by the previous line's terminator
     is_skipping: bool = False  # The start of the unfinished line is missing.
     is_in_bar: bool = False  # The last line was redrawn. Indented lines after it belong to the same progress bar.
-    is_after_problem: bool = False  # After a warning or a place in a traceback, Python quotes a line of source code.
+    is_after_problem: bool = False  # After a warning or a traceback frame, Python quotes a line of source code.
     line_count: int = 0
     last_lines: dict[str, int] = {}  # for each name: `line_count` when it was last printed
 
@@ -99,14 +100,15 @@ class MetricReader(Struct):
         data = self.rest + data
         end = max(data.rfind(b"\n"), data.rfind(b"\r"), 0)
         self.rest = data[end:]
-        # tqdm leaves its line open until it draws again, which may be hours later. Reading a bar twice adds no point.
+        # tqdm leaves its line unterminated until it redraws, which may be hours later. Reading a bar twice adds no
+        # point.
         is_whole_bar = self.rest.startswith(b"\r") and self.rest.rstrip().endswith(b"]")
         self._read_lines(data if is_whole_bar else data[:end])
         if len(self.rest) > LINE_BYTES_MAX:
             self.skip()
 
     def skip(self) -> None:
-        """Note that bytes are missing here: drop the unfinished line, and ignore all up to the next line break."""
+        """Handle a gap in the stream: drop the unfinished line, and ignore everything up to the next line break."""
         self.rest = b""
         self.is_skipping = True
 
@@ -115,8 +117,8 @@ class MetricReader(Struct):
         self.feed(b"\n")
 
     def final_numbers(self) -> dict[str, float]:
-        """The names near the end of the stream that have too few points for a curve, with their last values."""
-        # The counter of a bar holds only for its own line, so it does not show what came before the training.
+        """Return the last values of the metrics near the end of the stream that have too few points for a curve."""
+        # A bar's counter applies only to its own line, so it does not show what preceded the training.
         has_training = bool(self.position and self.newest_position)
         found = {}
         for name, line in self.last_lines.items():
@@ -124,14 +126,14 @@ class MetricReader(Struct):
             first, last = series.points[0], series.points[-1]
             is_near_end = self.line_count - line < FINAL_LINES
             precedes_training = has_training and last.epoch is None and last.step is None
-            # Two values in one epoch and step may belong to two models, or to two sets of data.
+            # Two values in the same epoch and step may belong to different models or data sets.
             is_ambiguous = series.has_varied and (first.epoch, first.step) == (last.epoch, last.step)
             if series.size < POINTS_MIN and is_near_end and not precedes_training and not is_ambiguous:
                 found[name] = last.value
         return found
 
     def _read_lines(self, data: bytes) -> None:
-        """Read the metrics in these lines, skipping Python's warnings and tracebacks, and noting progress bars."""
+        """Parse the metrics in these lines, skipping Python warnings and tracebacks and tracking progress bars."""
         text = _ESCAPES.sub("", data.decode(errors="replace"))
         for match in _lines(text):
             line = match[0]
@@ -149,7 +151,7 @@ class MetricReader(Struct):
     def _add_line(self, line: str) -> None:
         """Add a point for each metric in a line, at the epoch and the step that were printed last."""
         metrics, position, counter, skipped = read_line(line)
-        for name in skipped:  # The new value is ambiguous, and an older one must not pass for the final value.
+        for name in skipped:  # The new value is ambiguous, and an older one must not be taken as the final value.
             self.last_lines.pop(name, None)
         if position:
             self.position = self.position | position
@@ -183,16 +185,16 @@ class MetricReader(Struct):
 
 
 def most_telling(series: dict[str, Series], count_max: int = METRICS_MAX) -> dict[str, Series]:
-    """At most `count_max` series, in their order. Those that have varied are preferred, and then the longer ones."""
+    """Select up to `count_max` series, preserving order. Varying series are preferred, then longer ones."""
     ranked = sorted(series, key=lambda name: (not series[name].has_varied, series[name].size < POINTS_MIN))
     kept = set(ranked[:count_max])
     return {name: one for name, one in series.items() if name in kept}
 
 
 def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
-    """The series of both streams. For a name in both, stdout wins if it has enough points for a curve.
+    """Combine the series of both streams. For a name in both, stdout wins if it has enough points for a curve.
 
-    The two cannot be merged, because the order of lines between the streams is not stored.
+    The two cannot be interleaved, because the relative order of lines across streams is not stored.
     """
     chosen = dict(stdout)
     for name, series in stderr.items():
@@ -202,15 +204,15 @@ def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dic
 
 
 def shown(series: dict[str, Series]) -> dict[str, Series]:
-    """The series with enough points to be shown as curves, up to METRICS_MAX of them."""
+    """Return up to METRICS_MAX series that have enough points to be shown as curves."""
     return most_telling({name: one for name, one in series.items() if one.size >= POINTS_MIN})
 
 
 def thinned(points: Sequence[Point], points_max: int) -> list[Point]:
-    """About `points_max` points or fewer: both ends, and the extremes and the first NaN or infinity of equal intervals.
+    """Reduce a series to about `points_max` points by min-max decimation.
 
-    This is min-max decimation. The width of an interval is a power of two, so thinning in several rounds keeps the
-    same extremes as thinning once.
+    Keeps both ends, plus the extremes and the first NaN or infinity of each equal-width interval. The width is a power
+    of two, so downsampling repeatedly keeps the same extremes as doing it once.
     """
     if len(points) <= points_max:
         return list(points)

@@ -1,1 +1,1 @@
-"""The dashboard: pages for the browser, and a small server for these pages and the API."""
+"""The web dashboard, and a small server for its pages and API requests."""

@@ -1,7 +1,7 @@
-"""The server behind `taskd dashboard`: it serves the pages, and forwards their API requests to one daemon.
+"""The server behind `taskd dashboard`: serves the pages and proxies their API requests to a daemon.
 
-It runs as the user who opens the dashboard, so the daemon sees that user. It must therefore answer only this user's
-browser: the kernel reports the user of each connection, and the browser reports the page that sends a request.
+It runs as the user who opened the dashboard, so the daemon sees that user. It must therefore serve only that user's
+browser: the kernel identifies the user of each connection, and the browser identifies the origin of each request.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from taskd.transport.http_connection import HttpConnection, error_document
 
 HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"
-PICTURE_BYTES_MAX = 10 << 20  # The page gets pictures unasked, and a task can enlarge one after it was listed.
-CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
+PICTURE_BYTES_MAX = 10 << 20  # The page loads pictures automatically, and a task can enlarge one after it was listed.
+CLOSE_S = 0.1  # Time for in-flight responses to complete at shutdown.
 
 # Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
 _LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
@@ -57,33 +57,33 @@ _HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-# The headers that are forwarded. All others are dropped, above all the browser's secret.
+# Allowlists of forwarded headers. All others are dropped, most importantly the browser's secret.
 _TO_DAEMON = ("Accept", "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key")
 _TO_BROWSER = ("Allow", "Content-Type", "Retry-After")
 
 
 class Misdirected(TaskdError):
-    """The address in the browser is not the one of this dashboard."""
+    """The address in the browser is not this dashboard's address."""
 
     code = "misdirected"
     status = 421
 
 
 class BadGateway(TaskdError):
-    """The daemon does not accept the token in the access file any more."""
+    """The daemon no longer accepts the token in the access file."""
 
     code = "bad_gateway"
     status = 502
 
 
 class Gateway:
-    """Serves browsers on a port of the loopback interface. `say` prints a line for the user."""
+    """Serves browsers on a loopback port. `log` prints a line for the user."""
 
     def __init__(self, daemon: AsyncTransport, files: TaskFiles, say: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
         self._archives = ReturnedArchives(files)
         self._log = say
-        # Files are looked up in a table, so that the path of a request cannot reach any other file.
+        # Files are looked up in a table, which rules out path traversal.
         self._static_files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
         self._session = BrowserSession()
         self._allowed_uids = {0, os.geteuid()}
@@ -93,7 +93,7 @@ class Gateway:
         self.port = 0
 
     async def open(self, port: int = 0) -> None:
-        """Start to serve, on a free port if it is 0. Raises TaskdError if the port cannot be used."""
+        """Start serving, on any free port if `port` is 0. Raises TaskdError if the port cannot be used."""
         loop = asyncio.get_running_loop()
         try:
             self._listener = await loop.create_server(partial(_OwnConnection, self._http, self._admits), HOST, port)
@@ -103,17 +103,17 @@ class Gateway:
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def new_address(self) -> str:
-        """An address for a browser. It works once, and for a minute."""
+        """Return a single-use URL for a browser, valid for one minute."""
         return f"http://{HOST}:{self.port}/#code={self._session.new_code(_now())}"
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         if self._listener is not None:
             self._listener.close()
             await self._http.shutdown(CLOSE_S)
         await self._daemon.close()
 
-    # -- Who may ask ---------------------------------------------------------------------------------------------------
+    # -- Access control ------------------------------------------------------------------------------------------------
 
     def _admits(self, transport: asyncio.BaseTransport) -> bool:
         """Whether a new connection comes from this user or root."""
@@ -135,12 +135,12 @@ class Gateway:
             self._log(line)
 
     def _check_page(self, request: web.BaseRequest) -> None:
-        """Reject requests from other pages, and from a host name that only resolves to this machine (DNS rebinding)."""
+        """Reject cross-origin requests, and host names that merely resolve to this machine (DNS rebinding)."""
         headers = request.headers
         host = ",".join(headers.getall("Host", ()))
         if not _LOOPBACK_HOST.fullmatch(host):
             raise Misdirected(f"open http://{HOST}:{self.port}/ instead, or the local port of `ssh -L` on {HOST}")
-        # A link to the dashboard may be anywhere, for example in a terminal that is a page itself.
+        # A link to the dashboard may come from anywhere, such as a browser-based terminal.
         is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
         is_own = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
         if not is_own or headers.get("Origin", f"http://{host}") != f"http://{host}":
@@ -150,7 +150,7 @@ class Gateway:
         if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
             raise Unauthorized("this page belongs to a dashboard that has ended; run `taskd dashboard` again")
 
-    # -- Answers -------------------------------------------------------------------------------------------------------
+    # -- Request handlers ----------------------------------------------------------------------------------------------
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -189,12 +189,12 @@ class Gateway:
         return _json({"secret": secret})
 
     async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
-        """Serve the files of a task.
+        """Serve a task's files.
 
-        Without `place`, the answer lists the returned files. A number selects the file with that index in the list.
-        "left" selects the file that the query names, from the task's directory on its worker.
+        Without `selector`, list the returned files. A number selects the file with that index in the list. "left"
+        selects the leftover file that the query specifies, from the task's directory on its worker.
 
-        A browser sends the secret only for a script of the dashboard, so a file can never be opened as a page.
+        A browser sends the secret only from a dashboard script, so a file can never be opened as a page.
         """
         self._check_secret(request)
         if request.method != "GET":
@@ -217,7 +217,7 @@ class Gateway:
         return await _send_file(request, archive, archive.files[int(place)])
 
     async def _proxy_to_daemon(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Send a request to the daemon, and its answer to the browser as it arrives."""
+        """Forward a request to the daemon and stream its response to the browser."""
         self._check_secret(request)
         headers = {name: request.headers[name] for name in _TO_DAEMON if name in request.headers}
         body = request.content if request.body_exists else None
@@ -234,7 +234,7 @@ class Gateway:
             out = web.StreamResponse(status=answer.status, headers={**_HEADERS, **kept})
             await out.prepare(request)
             async for part in answer.content.iter_any():
-                await out.write(part)  # Waits for a slow reader, and so does the daemon.
+                await out.write(part)  # Propagates backpressure to the daemon.
             await out.write_eof()
         except ClientError as error:
             raise ConnectionResetError("the daemon closed the connection") from error  # The browser sees this, too.
@@ -244,25 +244,24 @@ class Gateway:
 
 
 class _OwnConnection(HttpConnection):
-    """A connection that ends before a byte is read if its user may not connect."""
+    """A connection that is aborted before any data is read if its user is not allowed."""
 
     def __init__(self, http: web.Server, admits: Callable[[asyncio.BaseTransport], bool]) -> None:
         super().__init__(http)
         self._admits = admits
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Serve the connection if it comes from an admitted user, and abort it otherwise."""
         if self._admits(transport):
             super().connection_made(transport)
         elif isinstance(transport, asyncio.Transport):
             transport.abort()
 
     def malformed_error(self, reason: str) -> TaskdError:
-        """The error for bytes that are not HTTP. The usual cause is a browser that tries HTTPS."""
+        """Return the error for data that is not HTTP, which usually means that the browser tried HTTPS."""
         return InvalidRequest("this is not valid HTTP; use http://")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
-        """The answer for an error, with the headers of the dashboard."""
+        """Return an error response with the dashboard's headers."""
         return _error(error)
 
 

@@ -1,6 +1,6 @@
-"""The files that a task has returned or left, one by one. They come as an archive, which is downloaded for that.
+"""Serves a task's returned or leftover files individually, by downloading the archive that contains them.
 
-The dashboard's process unpacks the archive, so that the daemon never parses what a task has written.
+The dashboard process unpacks the archive, so that the daemon never parses data written by a task.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ReturnedFile(NamedTuple):
 
 
 class ReturnedArchive:
-    """A downloaded archive. Its temporary file has no name, and is closed when nobody reads the archive any more."""
+    """A downloaded archive in an anonymous temporary file, which is closed when the archive is garbage-collected."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -51,7 +51,7 @@ class ReturnedArchive:
         finalize(self, self.file.close)
 
     def index(self) -> None:
-        """Find the files in `file`. Raises ProtocolError."""
+        """Scan the archive and populate `files` and `count`. Raises ProtocolError."""
         self.file.seek(0)
         for header in read_headers(self.file):
             if header.is_file and (name := result_name(header.name)):
@@ -60,14 +60,14 @@ class ReturnedArchive:
                     self.files.append(ReturnedFile(name, header.size, self.file.tell()))
 
     async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
-        """The bytes of one of `files`."""
+        """Yield the contents of one of `files`."""
         for start in range(0, file.bytes, PART_BYTES):
             size = min(PART_BYTES, file.bytes - start)
             yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)
 
 
 class ReturnedArchives:
-    """Downloads one archive at a time, and keeps only the newest."""
+    """Downloads one archive at a time and caches only the latest."""
 
     def __init__(self, files: TaskFiles) -> None:
         self._files = files
@@ -75,17 +75,19 @@ class ReturnedArchives:
         self._cached_archive: ReturnedArchive | None = None
 
     async def of(self, task_id: str) -> ReturnedArchive:
-        """The archive of a task. Raises NotFound, Forbidden, and another TaskdError if it cannot be downloaded."""
+        """Return a task's result archive. Raises NotFound, Forbidden, or another TaskdError if the download fails."""
         return await _in_thread(lambda: self._cached_or_downloaded(task_id))
 
     async def of_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
-        """An archive with one file of the task's directory, as it is now. Raises TooLarge, and the errors of `of`."""
+        """Return an archive with one file from the task's current directory. Raises TooLarge and the errors of
+        `get`.
+        """
         return await _in_thread(lambda: self._download_left_file(task_id, name, bytes_max))
 
     def _download_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
-        """Have the worker pack one file of the task's directory, and download that archive. Blocks."""
+        """Have the worker pack one file from the task's directory, and download that archive. Blocking."""
         api = self._files.api
-        pattern = "?".join(map(as_pattern, name.split("?")))  # In a list, `?` stands for a byte that is not UTF-8.
+        pattern = "?".join(map(as_pattern, name.split("?")))  # In a listing, `?` stands for a non-UTF-8 byte.
         packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
         archive = ReturnedArchive("")
         if packed.stream is not None:
@@ -103,7 +105,7 @@ class ReturnedArchives:
         return archive
 
     def _cached_or_downloaded(self, task_id: str) -> ReturnedArchive:
-        """The archive that a task has returned. It is downloaded unless it is the one that was used last. Blocks."""
+        """Return a task's result archive, downloading it unless it is cached. Blocking."""
         with self._lock:
             call = endpoints.results(task_id)
             returned = None if is_array(task_id) else decode_result(self._files.api.request(call)).files

@@ -1,7 +1,7 @@
-"""How a browser shows that its user started the dashboard.
+"""Authenticates the browser of the user who started the dashboard.
 
-The address that the browser opens has a code. It stays in the terminal and in the browser's history, so it works only
-once, and only for a minute. The page exchanges it for a secret, which it sends with each request.
+The URL that the browser opens contains a code. Because the URL stays in the terminal and the browser history, the code
+is single-use and valid for only a minute. The page exchanges it for a secret, which it sends with each request.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 from hmac import compare_digest
 from secrets import token_urlsafe
 
-CODE_S = 60.0  # How long a code is valid: enough for a browser that starts on a busy machine.
+CODE_S = 60.0  # Long enough for a browser to start on a busy machine.
 
 
 class BrowserSession:
-    """The code and the secret of one `taskd dashboard`. Both become invalid when the command ends."""
+    """The login code and secret of one `taskd dashboard` process. Both become invalid when it exits."""
 
     def __init__(self) -> None:
         self._secret = token_urlsafe(32)
@@ -21,27 +21,26 @@ class BrowserSession:
         self._code_expires_at = 0.0
 
     def new_code(self, now: float) -> str:
-        """A code for the next browser. Earlier codes stop working."""
+        """Generate a login code, invalidating any earlier one."""
         self._code = token_urlsafe(32)
         self._code_expires_at = now + CODE_S
         return self._code
 
     def has_code(self, now: float) -> bool:
-        """Whether the last code still works."""
         return bool(self._code) and now < self._code_expires_at
 
     def exchange(self, code: str, now: float) -> str | None:
-        """The secret, for a code that works; None for any other."""
+        """Consume a valid code and return the secret. Return None for an invalid code."""
         if not self.has_code(now) or not _is_equal(code, self._code):
             return None
         self._code = ""
         return self._secret
 
     def accepts(self, authorization: str) -> bool:
-        """Whether a header has the secret."""
+        """Whether an Authorization header contains the secret."""
         return _is_equal(authorization, f"Bearer {self._secret}")
 
 
 def _is_equal(given: str, expected: str) -> bool:
-    """Compare in constant time, so that an attacker cannot guess the text letter by letter."""
+    """Compare in constant time to prevent timing attacks."""
     return compare_digest(given.encode(errors="replace"), expected.encode())

@@ -1,4 +1,4 @@
-"""Asks the kernel which user is at the other end of a TCP connection within this machine."""
+"""Queries the kernel for the user at the other end of a local TCP connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _REQUEST = 1
 _ESTABLISHED = 1
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender
 _ALL = 0xFFFFFFFF
-# Where an answer has these fields of `inet_diag_msg`. The inode follows the user.
+# Offsets of these `inet_diag_msg` fields in a response. The inode follows the UID.
 _STATE_OFFSET = 17
 _USER_OFFSET = 80
 
@@ -23,9 +23,9 @@ Address = tuple[str, int]
 
 
 def user_of(remote: Address, local: Address) -> int | None:
-    """The id of the user whose program has connected from `remote` to `local`, both IPv4.
+    """Return the UID of the process that connected from `remote` to `local`, both IPv4.
 
-    None if the program has closed the connection. Raises OSError if the kernel does not support this query.
+    Returns None if it has closed the connection. Raises OSError if the kernel does not support this query.
     """
     ports = struct.pack(">HH", remote[1], local[1])
     addresses = inet_aton(remote[0]).ljust(16, b"\0") + inet_aton(local[0]).ljust(16, b"\0")
@@ -33,21 +33,21 @@ def user_of(remote: Address, local: Address) -> int | None:
     question += struct.pack("=III", 0, _ALL, _ALL)  # On any interface, with any cookie.
     with socket(AF_NETLINK, SOCK_RAW, _SOCK_DIAG) as kernel:
         kernel.send(_HEADER.pack(_HEADER.size + len(question), _BY_FAMILY, _REQUEST, 1, 0) + question)
-        answer = kernel.recv(8192)  # This does not block: the kernel answers within send().
+        answer = kernel.recv(8192)  # Does not block: the kernel responds within send().
     if _HEADER.unpack_from(answer)[1] != _BY_FAMILY:
         (error,) = struct.unpack_from("=i", answer, _HEADER.size)
         if -error == ENOENT:
             return None
         raise OSError(-error, os.strerror(-error))
     user, inode = struct.unpack_from("=II", answer, _USER_OFFSET)
-    # A socket that its program has closed has no inode, and the kernel then names root as its user.
+    # A closed socket has no inode, and the kernel then reports root as its owner.
     if not inode or answer[_STATE_OFFSET] != _ESTABLISHED:
         return None
     return int(user)
 
 
 def user_name(user: int) -> str:
-    """The name of a user, for messages."""
+    """Return a user's name for use in messages."""
     try:
         return pwd.getpwuid(user).pw_name
     except KeyError:

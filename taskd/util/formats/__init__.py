@@ -1,1 +1,1 @@
-"""How values are written and read: durations, sizes, cron patterns, placeholders, JSON, addresses. No I/O."""
+"""Parsing and formatting of values: durations, sizes, cron patterns, placeholders, JSON, addresses. No I/O."""

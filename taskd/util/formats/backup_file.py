@@ -1,7 +1,6 @@
-"""The format of backups: a tar file with `manifest.json` and the database. It is written in parts, and every byte is
-checked when it is read.
+"""The backup format: a tar file with `manifest.json` and the database, streamed on write and verified on read.
 
-It is not compressed: pipe it through zstd if you like. `tar xf` unpacks it without taskd.
+Backups are not compressed, but can be piped through zstd. `tar xf` unpacks them without taskd.
 """
 
 from __future__ import annotations
@@ -24,8 +23,7 @@ _MANIFEST_BYTES_MAX = 1 << 16
 
 
 class Manifest(Struct, frozen=True):
-    """The description inside a backup. Readers ignore unknown fields. `format` changes if older versions cannot read
-    the backup."""
+    """A backup's metadata. Readers ignore unknown fields, and `format` changes only for incompatible changes."""
 
     format: int
     made: str  # ISO 8601, UTC
@@ -33,14 +31,14 @@ class Manifest(Struct, frozen=True):
     cluster: str
     node_id: int
     node_name: str
-    store_id: str  # the id of the database that was copied, 32 hexadecimal digits
-    schema: int  # version of the database
+    store_id: str  # the source database's ID, 32 hex digits
+    schema: int  # database schema version
     bytes: int
     sha256: str
 
 
 def head(manifest: Manifest, made_utc: float) -> bytes:
-    """The bytes before the database."""
+    """Return the bytes that precede the database in a backup file."""
     text = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     return (
         _tar_header(_MANIFEST, len(text), made_utc)
@@ -51,7 +49,7 @@ def head(manifest: Manifest, made_utc: float) -> bytes:
 
 
 def tail(manifest: Manifest) -> bytes:
-    """The bytes after the database."""
+    """Return the bytes that follow the database in a backup file."""
     return _padding(manifest.bytes) + bytes(2 * tarfile.BLOCKSIZE)
 
 
@@ -90,12 +88,10 @@ class BackupFile:
         self.close()
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def check(self, copy: BinaryIO | None = None) -> None:
-        """Read the whole database, and write it to `copy` if given. Raises StoreError if any byte is missing or
-        wrong."""
+        """Verify the database's size and checksum, copying it to `destination` if given. Raises StoreError."""
         digest = hashlib.sha256()
         size = 0
         try:
@@ -106,7 +102,7 @@ class BackupFile:
                 if copy is not None:
                     copy.write(chunk)
         except KeyError:
-            pass  # The database is missing, which the check of the size reports.
+            pass  # The database is missing, which the size check reports.
         except (tarfile.TarError, EOFError) as error:
             raise StoreError(f"{self.path} is damaged: {error}") from None
         if size != self.manifest.bytes:

@@ -1,7 +1,7 @@
-"""The brace expansion of bash, for patterns of files: `{a,b}`, `{1..3}`, `{01..10..2}` and `{a..c}`.
+"""Bash-style brace expansion for file patterns: `{a,b}`, `{1..3}`, `{01..10..2}` and `{a..c}`.
 
-`[{]`, `[,]` and `[}]` become these characters themselves. The library bracex would do, but it does not install on the
-Python of Debian 12.
+`[{]`, `[,]` and `[}]` escape those characters. The bracex library would do, but it does not install on Debian 12's
+Python.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from itertools import chain, pairwise, product
 
 WORDS_MAX = 1000
 CHARACTERS_MAX = 200_000
-TOKENS_MAX = 30_000  # More than the 100 patterns of a submission can have. Reading so many takes a tenth of a second.
+TOKENS_MAX = 30_000  # More than a submission's 100 patterns can have. Parsing this many takes a tenth of a second.
 _NUMBER = "[-+]?[0-9]{1,18}"
 _TOKEN = re.compile(
     r"\[(?P<quoted>[{,}])\]"
@@ -22,20 +22,20 @@ _TOKEN = re.compile(
 
 
 class ExpansionBudget:
-    """Bounds the work for several texts. Empty words count too, and so do those of inner braces."""
+    """Bounds the total work of several expansions. Empty words and those of nested braces count too."""
 
     def __init__(self) -> None:
         self._characters = 0
         self._tokens = 0
 
     def spend_token(self) -> None:
-        """Count one brace, comma or other part of a text. Raises ValueError if there are too many."""
+        """Count one brace, comma or other token. Raises ValueError if there are too many."""
         self._tokens += 1
         if self._tokens > TOKENS_MAX:
             raise ValueError(f"the text has more than {TOKENS_MAX:,} braces, commas and other parts")
 
     def spend(self, words: int, length: int) -> None:
-        """Count this many words of up to `length` characters. Raises ValueError if that is too much."""
+        """Count `words` words of up to `length` characters. Raises ValueError if the budget is exceeded."""
         if words > 1:
             self._characters += words * (length + 1)
         if words > WORDS_MAX or self._characters > CHARACTERS_MAX:
@@ -48,8 +48,9 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
     Raises ValueError above WORDS_MAX words, or above the budget.
     """
     budget = budget or ExpansionBudget()
-    parts: list[list[str]] = []  # A word has one choice from each part. Braces are text until their list is complete.
-    open_lists: list[list[int]] = []  # for each, the places in `parts` of its brace and of its commas
+    # A word takes one choice from each part. Braces are literal until their list is closed.
+    parts: list[list[str]] = []
+    open_lists: list[list[int]] = []  # for each open list, the positions in `parts` of its brace and commas
     for token in _TOKEN.finditer(text):
         budget.spend_token()
         place = len(parts)
@@ -62,7 +63,7 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
             open_lists[-1].append(place)
         elif token[0] == "}" and open_lists:
             opening, *commas = open_lists.pop()
-            if commas:  # As in bash, braces without a comma are text.
+            if commas:  # As in bash, braces without a comma are literal.
                 bounds = pairwise([opening, *commas, place])
                 items = (_combinations(parts[start + 1 : end], budget) for start, end in bounds)
                 parts[opening:] = [list(chain.from_iterable(items))]
@@ -70,7 +71,7 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
 
 
 def _expand_range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
-    """The words of a range such as "1..3", "c..a" or "01..10". A leading zero pads all numbers to one width."""
+    """Expand a range such as "1..3", "c..a" or "01..10". A leading zero pads all numbers to the same width."""
     texts = ends.split("..")
     has_letters = texts[0].isalpha()
     first, last = (ord(text) if has_letters else int(text) for text in texts)
@@ -81,6 +82,6 @@ def _expand_range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
 
 
 def _combinations(parts: list[list[str]], budget: ExpansionBudget) -> list[str]:
-    """Every word that can be made by joining one choice from each part."""
+    """Return every word formed by joining one choice from each part."""
     budget.spend(math.prod(map(len, parts)), sum(max(1, *map(len, choices)) for choices in parts))
     return list(map("".join, product(*parts)))

@@ -1,6 +1,6 @@
-"""Finds the failures that have one cause, although each message names the task's own file or value.
+"""Groups failures by cause, even though each message includes the task's own file or value.
 
-The dashboard has the same rules in dashboard/ui/sweep/causes.js.
+The dashboard implements the same rules in dashboard/ui/sweep/causes.js.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from collections.abc import Mapping, Sequence
 
 from taskd.util.formats.placeholders import NUMBER, PARTS, part_of
 
-VALUE_CHARS_MAX = 200  # The message of a command is not longer.
+VALUE_CHARS_MAX = 200  # A command's error message is never longer.
 COMPARED_MAX = 10  # Each message is compared with this many of the most frequent causes.
 
 _TOKEN = re.compile(r"0x[0-9a-f]+|[0-9]+(?:\.[0-9]+)?|[A-Za-z]+|.", re.DOTALL)
-# Addresses, amounts, times and process ids differ in each run. Short whole numbers are often codes, and stay.
+# Addresses, amounts, times and PIDs differ in each run. Short integers are often codes, so they are kept.
 _INCIDENTAL = re.compile(r"0x[0-9a-f]+|[0-9]+(?:[.:,][0-9]+)+|[0-9]{4,}")
 _PADDING = re.compile(r"(?<![0-9.])0+(?=[0-9])")  # A program may write the value 7 as 007.
 _PLACEHOLDER = re.compile(r"\{[#\w.]+\}")
 
 
 def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, str]:
-    """The values of one task of a sweep that its error message may contain, by placeholder.
+    """Map placeholders to the array task's values that its error message may contain.
 
     For example, video=a.mp4 gives "a.mp4" for "{video}" and "a" for "{video.stem}".
     """
@@ -37,14 +37,14 @@ def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, s
 
 
 def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
-    """The cause of each failure: its message with placeholders for the task's values, as in "{video}: no such file".
+    """Return each failure's cause: its message with placeholders for the task's values, as in "{video}: no such file".
 
-    Each failure is a message with its task's `own_values`. If all messages of a cause are equal, the cause is that
-    message.
+    Each failure is a message and its task's `placeholder_values`. If all messages of a cause are equal, the cause is
+    that message.
     """
     templates = [_template(message, values) for message, values in failures]
-    # A value can be in a message by chance, like seed=2 in "Errno 2". So a frequent template that also fits the
-    # message is preferred to the message's own template.
+    # A value can appear in a message by coincidence, like seed=2 in "Errno 2". A frequent template that also matches is
+    # therefore preferred to the message's own.
     votes = Counter(templates) | Counter(_masked(message) for message, _ in failures)
     frequent = [template for template, _ in votes.most_common(COMPARED_MAX)]
     messages = defaultdict[str, set[str]](set)
@@ -55,7 +55,7 @@ def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
 
 
 def _template(message: str, values: Mapping[str, str]) -> str:
-    """The message with the task's values replaced by their placeholders, longest value first."""
+    """Replace the task's values in a message with their placeholders, longest value first."""
     marked = _marked(message)
     for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):
         if value.strip("./ ") and value in message:
@@ -64,7 +64,7 @@ def _template(message: str, values: Mapping[str, str]) -> str:
 
 
 def _marked(text: str) -> str:
-    """The text with a mark around each word and number, so that "1" is not found in "12"."""
+    """Put a delimiter around each word and number, so that "1" does not match within "12"."""
     return "\0" + "\0\0".join(_TOKEN.findall(_PADDING.sub("", text))) + "\0"
 
 
@@ -75,5 +75,5 @@ def _fits(template: str, message: str, values: Mapping[str, str]) -> bool:
 
 
 def _masked(text: str) -> str:
-    """The text without leading zeros, and with "…" for numbers that differ in each run, such as times and addresses."""
+    """Strip leading zeros, and replace numbers that differ in each run, such as times and addresses, with "…"."""
     return _INCIDENTAL.sub("…", _PADDING.sub("", text))

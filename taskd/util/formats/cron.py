@@ -1,7 +1,7 @@
-"""When a cron pattern is due next, in any time zone.
+"""Computes the next occurrence of a cron pattern in any time zone.
 
-cronsim does what Debian's cron does. Around a change of the clocks we differ from it, so that one rule holds: patterns
-with * or / in the hours run by elapsed time, others once for each time of day.
+cronsim matches Debian's cron. taskd differs from it around daylight saving changes, so that one rule holds: patterns
+with * or / in the hour field run by elapsed time, and others run once per time of day.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of t
 
 
 def next_after(pattern: str, zone: str, moment_utc: float) -> float | None:
-    """The first matching time after `moment_utc`, both in UTC seconds.
+    """Return the first matching time after `after_utc`, both in UTC seconds.
 
-    A time of day that a clock change skips moves to the end of the gap. A time that occurs twice matches the first time
-    only. Returns None if no time matches, or if this version does not understand the pattern or the zone.
+    A time of day that a clock change skips moves to the end of the gap. A time that occurs twice matches only the first
+    time. Returns None if no time matches, or if this version does not understand the pattern or the zone.
     """
     try:
         return find_next(pattern, zone, moment_utc)
@@ -39,7 +39,7 @@ def next_after(pattern: str, zone: str, moment_utc: float) -> float | None:
 
 
 def find_next(pattern: str, zone: str, moment_utc: float) -> float:
-    """The first time after `moment_utc` that matches a cron pattern in this time zone, in UTC seconds.
+    """Return the first time after `after_utc` that matches a cron pattern in this time zone, in UTC seconds.
 
     Raises ValueError if the pattern or the zone is invalid, or if no time matches.
     """
@@ -64,7 +64,7 @@ def find_next(pattern: str, zone: str, moment_utc: float) -> float:
 
 
 def check_steps(pattern: str) -> None:
-    """Raise ValueError for a step such as */90 in the minutes, which cron takes for "only the first value"."""
+    """Raise ValueError for a step such as */90 in the minute field, which cron treats as "only the first value"."""
     for field, (unit, count) in zip(pattern.split(), _VALUE_COUNTS.items(), strict=False):
         if any(int(step) > count for step in re.findall(r"/([0-9]{1,9})", field)):
             raise ValueError(f"{field} is a step of more than {count} {unit}, which cron cannot do: use --every")
@@ -72,9 +72,9 @@ def check_steps(pattern: str) -> None:
 
 @lru_cache
 def find_zone(name: str) -> ZoneInfo:
-    """A time zone by its name. Raises ValueError.
+    """Look up a time zone by name. Raises ValueError.
 
-    The zone comes from the tzdata package. With the system's files, two leaders could start the same run at different
+    Zones come from the tzdata package. With the system's files, two leaders could start the same run at different
     times.
     """
     data = files("tzdata")

@@ -1,4 +1,4 @@
-"""Why stored files are gone, in words."""
+"""Human-readable explanations of why stored files were deleted."""
 
 from __future__ import annotations
 

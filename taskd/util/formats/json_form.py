@@ -1,7 +1,7 @@
-"""The JSON form of params and results. docs/reference/values.md has the table of forms.
+"""JSON serialization of params and results. docs/reference/values.md lists how each type is encoded.
 
-A value gets its documented form, or is refused with an error that says what to change. Libraries such as NumPy and
-pydantic are never imported here: a program that has their objects has imported them already.
+A value is either encoded as documented or rejected with an error that says what to change. Libraries such as NumPy and
+pydantic are never imported here, because a caller that has their objects has already imported them.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ _LEAVES = frozenset({str, int, bool, type(None)})
 
 
 def to_json(value: Any, name: str, *, is_result: bool = False) -> bytes:
-    """The JSON text of a value.
+    """Serialize a value to JSON.
 
     Args:
         value: Params, a result, or a whole task.
-        name: What errors call the value, for example "result".
-        is_result: A pydantic model in a result has its computed fields. In params, it has the form that restores it.
+        name: The value's name in error messages, for example "result".
+        is_result: Include the computed fields of pydantic models. In params, models use their round-trip form.
 
     Raises:
-        TypeError: A part of the value has no JSON form.
-        ValueError: JSON would change the value: NaN, infinity, text that is not Unicode, or keys such as 1 and "1".
+        TypeError: Part of the value is not serializable.
+        ValueError: JSON would change the value: NaN, infinity, invalid Unicode, or keys such as 1 and "1".
     """
     if value is None:
         return b"null"
@@ -51,17 +51,17 @@ def to_json(value: Any, name: str, *, is_result: bool = False) -> bytes:
 
 
 def class_name(kind: type) -> str:
-    """The name of a class, with its module unless it is built in."""
+    """Return a class's name, qualified with its module unless it is built in."""
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
 
 
-# -- What JSON would change --------------------------------------------------------------------------------------------
+# -- Lossy values ------------------------------------------------------------------------------------------------------
 
 
 def _refuse_equal_keys(text: bytes) -> None:
     """Raise ValueError if an object in this JSON text has the same key twice.
 
-    Keys such as 1 and "1", or Path("a") and "a", become the same text, and a reader keeps only one of them.
+    Keys such as 1 and "1", or Path("a") and "a", serialize to the same string, and a parser keeps only one of them.
     """
     if b',"' not in text:  # No object has a second key.
         return
@@ -84,7 +84,7 @@ def _refuse_non_finite(value: Any, name: str) -> None:
 
 
 def _first_non_finite(value: Any) -> str:
-    """The place and the reason, such as ".loss[3] is nan, …"; empty if these built-in values are all finite."""
+    """Describe the first non-finite number, such as ".loss[3] is nan, …". Return "" if there is none."""
     if isinstance(value, float):
         if math.isfinite(value):
             return ""
@@ -100,7 +100,7 @@ def _first_non_finite(value: Any) -> str:
     return ""
 
 
-# -- Objects that msgspec does not know --------------------------------------------------------------------------------
+# -- Types that msgspec does not support -------------------------------------------------------------------------------
 
 
 def _to_encodable(value: Any, *, is_result: bool) -> Any:
@@ -113,7 +113,7 @@ def _to_encodable(value: Any, *, is_result: bool) -> Any:
         return float.__float__(value)
     if isinstance(value, str):
         return str.__str__(value)
-    if value is None or isinstance(value, bool | tuple | frozenset):  # msgspec knows these, except as keys.
+    if value is None or isinstance(value, bool | tuple | frozenset):  # msgspec supports these, except as keys.
         raise TypeError(f"{value!r:.100} cannot be a key in JSON; use text or a number as the key")
     if isinstance(value, int):
         return int.__int__(value)
@@ -145,8 +145,10 @@ def _object_to_encodable(value: Any, *, is_result: bool) -> Any:
 
 
 def _is_array(value: Any) -> bool:
-    """Whether this is an array or a number of a library such as NumPy or PyTorch. Objects with `to_dict` have labels,
-    which a list would lose."""
+    """Whether this is an array or scalar from a library such as NumPy or PyTorch.
+
+    Objects with `to_dict` are excluded, because a list would lose their labels.
+    """
     return (hasattr(value, "tolist") or hasattr(value, "item")) and not hasattr(value, "to_dict")
 
 
@@ -175,7 +177,7 @@ def _refuse_numpy_times(dtype: Any) -> None:
 
 def _from_model(model: Any, *, is_result: bool) -> Any:
     """Convert a pydantic model to built-in types, after checking that this loses nothing."""
-    # In JSON mode, pydantic writes stars for a secret, may write None for NaN, and merges keys such as 1 and "1".
+    # In JSON mode, pydantic writes asterisks for a secret, may write None for NaN, and merges keys such as 1 and "1".
     _refuse_losses(model.model_dump(), type(model).__name__)
     return model.model_dump(mode="json", round_trip=not is_result)
 
@@ -183,7 +185,7 @@ def _from_model(model: Any, *, is_result: bool) -> Any:
 def _refuse_losses(value: Any, place: str) -> None:
     """Raise an error if a dumped model contains what JSON would lose: a secret, NaN, infinity, or colliding keys.
 
-    `place` is the path to the value, for the message.
+    `path` locates the value in the error message.
     """
     if isinstance(value, float):
         _refuse_non_finite(value, place)

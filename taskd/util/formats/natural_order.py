@@ -1,4 +1,4 @@
-"""Sorts names as people count: m2 before m10."""
+"""Natural sort order: m2 before m10."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ _DIGITS_MAX = 20
 
 
 def natural_key(name: str) -> tuple[str, str]:
-    """A key for `sorted`."""
+    """Return a sort key that compares runs of digits numerically."""
     return re.sub(r"[0-9]+", lambda digits: digits[0].zfill(_DIGITS_MAX), name), name

@@ -1,4 +1,4 @@
-"""Checks the address of `--notify`, an Apprise URL. Addresses contain passwords, so no error repeats an address."""
+"""Validates the `--notify` address, an Apprise URL. Addresses contain passwords, so errors never include them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _FILE_OPTION = re.compile(r"[?&;][\s+]*(template|attach|pgp|wkd)", re.IGNORECASE
 
 
 def check_form(address: str) -> None:
-    """Check all that can be checked without Apprise. Raises ValueError."""
+    """Validate an address as far as possible without loading Apprise. Raises ValueError."""
     if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or " " in address:
         raise ValueError(f"the address must be one URL of at most {ADDRESS_CHARS_MAX} characters, without spaces")
     scheme, separator, rest = address.partition("://")
@@ -48,7 +48,7 @@ def check_form(address: str) -> None:
 
 
 def service_of(address: str) -> NotifyBase:
-    """The Apprise plugin that sends to this address. Loading Apprise takes about a second. Raises ValueError."""
+    """Return the Apprise plugin for this address. Loading Apprise takes about a second. Raises ValueError."""
     check_form(address)
     import apprise  # noqa: PLC0415  # Daemons call only `check_form`.
 
@@ -71,7 +71,7 @@ def service_of(address: str) -> NotifyBase:
 def _refuse_dropped_parameters(address: str, service: NotifyBase) -> None:
     """Raise ValueError if the URL of a webhook has query parameters that would silently be dropped.
 
-    Apprise takes the query for its own options. It passes on only names that start with `-`, `+` or `:`.
+    Apprise treats the query as its own options. It forwards only names that start with `-`, `+` or `:`.
     """
     names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
     if {name.lower() for name in names} - {*service.template_args, *_OPTIONS_OF_ANY_URL}:

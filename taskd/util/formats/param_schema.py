@@ -1,8 +1,8 @@
-"""Checks whether params fit a handler. The JSON Schema from the worker becomes a check that costs a microsecond.
+"""Validates params against a handler's JSON Schema, compiled to a check that takes about a microsecond.
 
-The schema comes from another machine, so it is not trusted: its size and depth are bounded, its names never become
+The schema comes from another machine and is untrusted: its size and depth are bounded, its names never become
 identifiers, its patterns are never run, and unknown keywords are ignored. The check is never stricter than the handler.
-A part of a schema that msgspec cannot express accepts any value, and the worker checks again.
+Any part of a schema that msgspec cannot express accepts all values, and the worker validates again.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from taskd.errors import short_list
 SCHEMA_BYTES_MAX = 1 << 16
 DEPTH_MAX = 32
 ROUNDS_MAX = 3  # How many levels of a recursive definition are checked.
-NODES_MAX = 2000  # Parts of a schema that are looked at.
-OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to make.
+NODES_MAX = 2000  # Schema nodes visited.
+OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to create.
 VALUES_MAX = 1000  # Values in one enumeration.
-SHOWN_NAMES_MAX = 20  # Valid parameter names that the error about an unknown name lists.
+SHOWN_NAMES_MAX = 20  # Valid parameter names listed in the error about an unknown one.
 
 _NOTHING = b"{}"  # The params of a task that has none.
 _INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
@@ -36,7 +36,7 @@ _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 
 
 class Checker:
-    """The check for one schema (JSON text). A schema that makes no sense accepts everything."""
+    """Validates params against one JSON Schema. An invalid schema accepts everything."""
 
     def __init__(self, schema: bytes) -> None:
         self._decode: Callable[[bytes], Any] | None = None
@@ -54,7 +54,7 @@ class Checker:
             pass  # Invalid JSON, or a union that msgspec does not support.
 
     def check(self, params: bytes) -> str | None:
-        """None if the params fit. Otherwise a message such as "params.width: expected `int`, got `str`".
+        """Return None if the params are valid, or else a message such as "params.width: expected `int`, got `str`".
 
         `params` is JSON text. Empty text counts as {}.
         """
@@ -68,7 +68,7 @@ class Checker:
 
 
 def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: str = "params") -> str:
-    """Reword an error of msgspec about the value `top`. `names` are the parameters that the handler knows."""
+    """Reword a msgspec error about the value `root_name`. `names` are the parameters that the handler accepts."""
     if isinstance(error, RecursionError):
         return f"{top}: nested too deeply"
     if not isinstance(error, msgspec.ValidationError):  # The params are not valid JSON.
@@ -88,7 +88,7 @@ def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: st
 
 
 def _known_names_hint(names: tuple[str, ...] | None) -> str:
-    """The end of the error about an unknown parameter, which lists the valid names. Empty if they are not known."""
+    """Return the error suffix that lists the valid parameter names, or "" if they are unknown."""
     if not names:
         return "" if names is None else "; this task takes none"
     return f"; this task takes: {short_list(names, SHOWN_NAMES_MAX)}"
@@ -106,7 +106,7 @@ _DEFINITIONS = "#/$defs/"
 
 
 class _Builder:
-    """Makes types for msgspec out of one schema."""
+    """Builds msgspec types from a JSON Schema."""
 
     def __init__(self, root: Any) -> None:
         definitions = root.get("$defs") if isinstance(root, dict) else None
@@ -117,13 +117,13 @@ class _Builder:
         self._object_count = 0
 
     def property_names(self, root: dict[str, Any]) -> tuple[str, ...] | None:
-        """The names of the top-level params, or None if the schema lists no properties."""
+        """Return the names of the top-level params, or None if the schema lists no properties."""
         schema, _ = self._resolved(root)
         properties = schema.get("properties")
         return tuple(properties) if isinstance(properties, dict) else None
 
     def type_of(self, schema: Any, depth: int) -> Any:
-        """A type that accepts every value that the schema accepts. Any if no narrower type is possible."""
+        """Return a type that accepts every value that the schema accepts, or Any if no narrower type is possible."""
         self._node_count += 1
         if depth > DEPTH_MAX or self._node_count > NODES_MAX or not isinstance(schema, dict):
             return Any
@@ -139,7 +139,7 @@ class _Builder:
             self._definitions_in_progress[name] -= 1
 
     def _resolved(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
-        """The schema itself, or the definition that it refers to and its name. A broken reference gives {}."""
+        """Resolve `$ref`, returning the schema and its definition name ("" if none). A broken reference gives {}."""
         reference = schema.get("$ref")
         if reference is None:
             return schema, ""
@@ -148,7 +148,7 @@ class _Builder:
         return (found, name) if isinstance(found, dict) and "$ref" not in found else ({}, "")
 
     def _plain_type_of(self, schema: dict[str, Any], depth: int) -> Any:
-        """The type for a schema whose `$ref` is already resolved."""
+        """Return the type for a schema whose `$ref` is already resolved."""
         for key in ("enum", "const"):
             if key in schema:
                 return _literal(schema["enum"] if key == "enum" else [schema["const"]])
@@ -174,7 +174,7 @@ class _Builder:
     # -- Objects -------------------------------------------------------------------------------------------------------
 
     def _object_type(self, schema: dict[str, Any], depth: int, tag: tuple[str, str] | None = None) -> Any:
-        """The type for an object schema: a Struct if it lists properties, and otherwise a dict.
+        """Return the type for an object schema: a Struct if it lists properties, and otherwise a dict.
 
         For a member of a tagged union, `tag` is the name and the value of the field that identifies it.
         """
@@ -207,7 +207,7 @@ class _Builder:
     # -- Arrays --------------------------------------------------------------------------------------------------------
 
     def _array_type(self, schema: dict[str, Any], depth: int) -> Any:
-        """The type for an array schema: a tuple if each position has its own schema, and otherwise a list."""
+        """Return the type for an array schema: a tuple if each position has its own schema, else a list."""
         bounds = _length_bounds(schema, "minItems", "maxItems")
         if schema.get("uniqueItems"):
             bounds.pop("max_length", None)  # The handler gets a set, so a longer list with duplicates may still fit.
@@ -217,20 +217,20 @@ class _Builder:
             return _with_bounds(list[item], bounds)
         if prefix and bounds == {"min_length": len(prefix), "max_length": len(prefix)}:
             items = tuple(self.type_of(part, depth + 1) for part in prefix)
-            return tuple[items]  # type: ignore[valid-type]  # made at run time
+            return tuple[items]  # type: ignore[valid-type] # built at run time
         return _with_bounds(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
 
     # -- Alternatives --------------------------------------------------------------------------------------------------
 
     def _union_type(self, schema: dict[str, Any], parts: Any, depth: int) -> Any:
-        """The union of the schemas in `parts`, widened as far as necessary for msgspec to decode it."""
+        """Return the union of the schemas in `parts`, widened as far as necessary for msgspec to decode it."""
         if not isinstance(parts, list) or not parts:
             return Any
         tagged = self._tagged_alternatives(schema, parts, depth)
         kinds = tagged if tagged is not None else [self.type_of(part, depth + 1) for part in parts]
         if Any in kinds:
             return Any
-        wanted: Any = Union[tuple(kinds)]  # noqa: UP007  # made at run time
+        wanted: Any = Union[tuple(kinds)]  # noqa: UP007 # built at run time
         if _is_decodable(wanted):
             return wanted
         # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
@@ -238,7 +238,7 @@ class _Builder:
         return wanted if _is_decodable(wanted) else Any
 
     def _tagged_alternatives(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
-        """The alternatives of a tagged union, in which one field identifies each object. None for other unions."""
+        """Return the members of a tagged (discriminated) union, or None for other unions."""
         discriminator = schema.get("discriminator")
         field = discriminator.get("propertyName") if isinstance(discriminator, dict) else None
         if not isinstance(field, str):
@@ -254,7 +254,7 @@ class _Builder:
 
 
 def _tag_of(schema: dict[str, Any], field: str) -> str | None:
-    """The only text that an object's schema allows in this field. None if it allows anything else."""
+    """Return the only string that an object schema allows in this field, or None if it allows anything else."""
     properties = schema.get("properties")
     if not isinstance(properties, dict):
         return None
@@ -266,7 +266,7 @@ def _tag_of(schema: dict[str, Any], field: str) -> str | None:
 
 
 def _literal(values: Any) -> Any:
-    """A Literal of these values. Any unless all of them are text, integers or null."""
+    """Return a Literal of these values, or Any unless all are strings, integers or null."""
     if not isinstance(values, list) or not 0 < len(values) <= VALUES_MAX:
         return Any
     if not all(map(_fits_literal, values)):
@@ -279,7 +279,7 @@ def _fits_literal(value: Any) -> bool:
 
 
 def _widened(kind: Any) -> Any:
-    """The plain JSON type that a type belongs to, without its constraints."""
+    """Return the base JSON type of `kind`, without its constraints."""
     try:
         example = msgspec.json.schema(kind)
     except TypeError:
@@ -302,7 +302,7 @@ def _with_bounds(kind: Any, bounds: dict[str, Any]) -> Any:
 
 
 def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
-    """The bounds of a number schema as arguments for `msgspec.Meta`. Those that it cannot check are left out."""
+    """Convert a number schema's bounds to `msgspec.Meta` arguments, omitting those that it cannot check."""
     is_whole = schema["type"] == "integer"
     bounds: dict[str, Any] = {}
     for key, meta_key in _NUMBER_BOUNDS.items():
@@ -320,7 +320,7 @@ def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _length_bounds(schema: dict[str, Any], lower: str, upper: str) -> dict[str, Any]:
-    """The length bounds under the schema keys `lower` and `upper`, as arguments for `msgspec.Meta`."""
+    """Convert the length bounds under the schema keys `lower` and `upper` to `msgspec.Meta` arguments."""
     bounds = {"min_length": schema.get(lower), "max_length": schema.get(upper)}
     return {meta_key: bound for meta_key, bound in bounds.items() if _is_int64(bound) and bound >= 0}
 

@@ -1,7 +1,8 @@
-"""The placeholders of an array with named parameters: `{lr}`, `{video.stem}`, `{video.dir}`, and `{#}` for the number.
+"""Placeholders in array commands: `{lr}`, `{video.stem}`, `{video.dir}`, and `{#}` for the task index.
 
-Only declared names are placeholders, so the braces of awk and JSON stay. `${lr}` belongs to a shell and stays too.
-`{{lr}}` stands for the text `{lr}`. This module is pure: the leader fills entries with it, and clients check commands.
+Only declared names are placeholders, so braces in awk and JSON are left alone, as is the shell's `${lr}`. `{{lr}}` is
+an escape for the literal `{lr}`. This module is pure: the leader uses it to expand array tasks, and clients use it to
+validate commands.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ NAMES_MAX = 64
 NUMBER = "#"
 PARTS = ("stem", "name", "dir")
 _PART = rf"\.(?:{'|'.join(PARTS)})"
-# The placeholders of an array without names.
+# Matches the placeholders of an array without named parameters.
 ITEM_BRACES = re.compile(rf"\{{\{{(?:#|{_PART})?\}}\}}|\{{\}}|(?<!\$)\{{(?:#|{_PART})\}}")
 _SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
 
 
 class Placeholders:
-    """Finds and fills the placeholders for these names, each of which matches NAME_PATTERN."""
+    """Finds and substitutes the placeholders for a set of parameter names, each matching NAME_PATTERN."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = tuple(names)
@@ -28,7 +29,7 @@ class Placeholders:
         self._pattern = re.compile(rf"\{{(?P<literal>\{{(?:{key})\}})\}}|(?<!\$)\{{(?P<key>{key})\}}")
 
     def names_in(self, text: str) -> list[str]:
-        """The name in each placeholder of a text, without NUMBER."""
+        """Return the parameter name of each placeholder in `text`, excluding `{#}`."""
         names = []
         for found in self._pattern.finditer(text):
             key = found["key"]
@@ -38,11 +39,11 @@ class Placeholders:
         return names
 
     def count_in(self, text: str) -> int:
-        """How many places of a text `fill` replaces."""
+        """Return the number of substitutions that `fill` would make in `text`."""
         return len(self._pattern.findall(text))
 
     def fill(self, text: str, values: Mapping[str, str], number: int, convert: Callable[[str], str] = str) -> str:
-        """The text for one entry. Each value passes through `convert`, and is not searched for placeholders."""
+        """Expand `text` for one array task. Values are passed through `convert` and are not expanded recursively."""
 
         def replacement(found: re.Match[str]) -> str:
             if found["literal"]:
@@ -55,9 +56,9 @@ class Placeholders:
         return self._pattern.sub(replacement, text) if "{" in text else text
 
     def _name_and_part(self, key: str) -> tuple[str, str]:
-        """Split a key such as "video.stem" into the parameter's name and the part of the path, which may be empty.
+        """Split a key such as "video.stem" into a parameter name and a path component, which may be empty.
 
-        A parameter that is itself called "model.name" is not split.
+        A parameter that is itself named "model.name" is not split.
         """
         if key in self._names:
             return key, ""
@@ -66,17 +67,17 @@ class Placeholders:
 
 
 def variable_of(name: str) -> str:
-    """The variable in which a shell gets the value of a name."""
+    """Return the name of the shell variable that holds a parameter's value."""
     return name.replace(".", "_")
 
 
 def part_of(path: str, part: str) -> str:
-    """The whole path, its directory, its last name, or that name without its last extension."""
+    """Return the "dir", "name" or "stem" of a path, or the whole path if `part` is empty."""
     if not part:
         return path
     directory, _, name = path.rstrip("/").rpartition("/")
     if part == "dir":
-        return directory.rstrip("/") or ("/" if path.startswith("/") else ".")  # as dirname(1) does
+        return directory.rstrip("/") or ("/" if path.startswith("/") else ".")  # like dirname(1)
     if part == "name":
         return name
     stem, _, _ = name.rpartition(".")
@@ -84,9 +85,9 @@ def part_of(path: str, part: str) -> str:
 
 
 def _part_at(position: int, path: str, part: str) -> str:
-    """A part of a path, to be inserted at `position` in an argument.
+    """Return a path component to insert at `position` in a command-line argument.
 
-    At the start of the argument, "./" is added if the part would look like an option, as the stem of "./-rf.png" does.
+    At the start of the argument, prepend "./" if the component would look like an option, e.g. the stem of "./-rf.png".
     """
     value = part_of(path, part)
     is_option = position == 0 and value.startswith("-") and not path.startswith("-")
@@ -94,13 +95,14 @@ def _part_at(position: int, path: str, part: str) -> str:
 
 
 def fill_item(text: str, number: int, item: str | None) -> str:
-    """The text for one entry of an array without names: `{}` is its item, `{.stem}` a part of it, `{#}` its number.
+    """Expand `text` for an array task without named parameters: `{}` is its item and `{#}` is its index.
 
-    If `item` is None, `{}` is the number too. A number has no parts, so `{.stem}` and `{{.stem}}` stay as they are.
+    `{.stem}` and the like select a path component of the item. If `item` is None, `{}` expands to the index, and
+    `{.stem}` and `{{.stem}}` are left unchanged.
     """
 
     def replacement(found: re.Match[str]) -> str:
-        """The text for one placeholder. Doubled braces, as in `{{#}}`, stand for literal single braces."""
+        """Expand one placeholder. Doubled braces, as in `{{#}}`, are an escape for literal braces."""
         key = found[0][1:-1]
         if not key:
             return str(number) if item is None else item
@@ -117,16 +119,16 @@ def fill_item(text: str, number: int, item: str | None) -> str:
 
 
 def item_placeholders(text: str) -> list[str]:
-    """Each placeholder in a text that `fill_item` replaces with the item, or with a part of it."""
+    """Return the placeholders in `text` that `fill_item` replaces with the item or one of its path components."""
     unescaped = [braces for braces in ITEM_BRACES.findall(text) if not braces.startswith("{{")]
     return [placeholder for placeholder in unescaped if placeholder != "{#}"]
 
 
 def as_pattern(value: str) -> str:
-    """A pattern of `fetch` that matches only this value, also inside braces."""
+    """Escape a value so that it matches literally in a `fetch` pattern, even inside braces."""
     return _SPECIAL_IN_PATTERN.sub(r"[\g<0>]", value)
 
 
 def parameters_text(values: Mapping[str, str]) -> str:
-    """How lists name an entry: "lr=0.1 seed=2"."""
+    """Format an array task's parameters for listings, e.g. "lr=0.1 seed=2"."""
     return " ".join(f"{name}={value}" for name, value in values.items())

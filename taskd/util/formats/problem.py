@@ -1,4 +1,4 @@
-"""The fault report that any part of a node can contribute to `taskd status`.
+"""Problem reports, which any component of a node can contribute to `taskd status`.
 
 `Problem` is part of the wire format: changing its fields requires a new PROTOCOL_VERSION in protocol/messages.py.
 """
@@ -16,11 +16,11 @@ ProblemWords = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
 
 
 class Problem(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A current fault that a person should repair. `advice` has the command to type.
+    """An ongoing problem that needs human attention. `advice` includes the command to run.
 
-    `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
-    problem is about, if a node can have several problems of this kind. `since_utc` is set by daemon/status/problems.py.
-    `detail` is only shown to administrators and to the user `owner`.
+    `kind` and `subject` identify the problem even if its text changes. `subject` is the affected module, path or
+    machine, for kinds that can occur more than once per node. `since_utc` is set by daemon/status/problems.py. `detail`
+    is shown only to administrators and to the user `owner`.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A[a-z_]{1,32}\Z")]
@@ -32,7 +32,7 @@ class Problem(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
     owner: Annotated[str, Meta(max_length=255)] = ""
 
     def bounded(self) -> Problem:
-        """The same problem, with each text cut to one line of the length that the protocol allows."""
+        """Return a copy with each text field reduced to a single line within the protocol's length limit."""
         return structs.replace(
             self,
             text=one_line(self.text, PROBLEM_CHARS_MAX),
@@ -43,7 +43,7 @@ class Problem(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
 
 
 def one_line(text: str, chars_max: int) -> str:
-    """Collapse the whitespace of a text, and cut it to `chars_max` characters that UTF-8 can encode."""
-    # The first cut only bounds the work on a huge text.
+    """Collapse whitespace, truncate to `chars_max` characters, and replace characters that UTF-8 cannot encode."""
+    # The first slice only limits the cost for huge inputs.
     text = " ".join(text[: 4 * chars_max].split())[:chars_max]
     return text.encode(errors="replace").decode()  # Lone surrogates cannot be encoded as UTF-8.

@@ -1,4 +1,4 @@
-"""Reads JSON as Python's `json` module writes it: with NaN and infinity, which JSON itself does not have."""
+"""Converts the output of Python's `json` module, which may contain NaN and infinity, to standard JSON."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import math
 
 
 def standard_json(text: bytes) -> bytes:
-    """The same value on one line, with the texts "NaN", "Infinity" and "-Infinity" in place of those numbers.
+    """Re-encode JSON on one line, replacing non-finite numbers with the strings "NaN", "Infinity" and "-Infinity".
 
     Raises:
-        ValueError: The text is not JSON in UTF-8.
+        ValueError: The text is not valid UTF-8 JSON.
         RecursionError: The value is nested too deeply.
     """
     value = json.loads(text.decode(), parse_constant=str, parse_float=json_number)
@@ -18,6 +18,6 @@ def standard_json(text: bytes) -> bytes:
 
 
 def json_number(value: str | float) -> float | str:
-    """A finite number, or the text for one that is not."""
+    """Return the value as a float if it is finite, otherwise as "NaN", "Infinity" or "-Infinity"."""
     number = float(value)
     return number if math.isfinite(number) else json.dumps(number)

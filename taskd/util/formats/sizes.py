@@ -1,4 +1,4 @@
-"""Reads and writes sizes. Unlike values.py, this needs no clock, so the core can use it."""
+"""Parses and formats byte sizes. Unlike values.py, this needs no clock, so the core can use it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _PREFIXES = "kmgtp"
 
 
 def size_bytes(text: str) -> int:
-    """Bytes from "4096", "2GiB", "1.5 MiB", "500MB", "512k".
+    """Parse a size such as "4096", "2GiB", "1.5 MiB", "500MB" or "512k" into bytes. Raises ValueError.
 
-    KiB and so on are powers of 1024, KB and so on powers of 1000. A single k, M or G counts in 1024, as in Slurm,
-    ulimit and systemd. Case does not matter. Raises ValueError.
+    KiB, MiB, etc. are powers of 1024; KB, MB, etc. are powers of 1000. A bare k, M or G is a power of 1024, as in
+    Slurm, ulimit and systemd. Units are case-insensitive.
     """
     found = _SIZE.fullmatch(text.strip().lower())
     if found is None:
@@ -29,8 +29,10 @@ def size_bytes(text: str) -> int:
 
 
 def format_size(size: int) -> str:
-    """A size for people, in powers of 1024 and with three digits: "512B", "1.5KiB", "2GiB". `size_bytes` can read
-    it."""
+    """Format a size with binary units and three digits, e.g. "512B", "1.5KiB" or "2GiB".
+
+    `parse_size_bytes` accepts the result.
+    """
     if abs(size) < 1024:
         return f"{size}B"
     amount = float(size)

@@ -1,7 +1,7 @@
-"""Lists of values, as in `--each lr=0.1,0.01` and in `taskd cancel grid lr=0.1 seed=1-3`.
+"""Parses value lists, as in `--each lr=0.1,0.01` and `taskd cancel grid lr=0.1 seed=1-3`.
 
-Commas separate the values, except inside brackets and double quotes. A value that is in quotes as a whole loses them,
-and is never a range or a pattern. Its own quotes are doubled, as in CSV.
+Values are separated by commas, except inside brackets and double quotes. A fully quoted value is unquoted and never
+treated as a range or pattern. Quotes inside it are doubled, as in CSV.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from taskd.util.formats.placeholders import NAME_PATTERN
 
-CHOICE = re.compile(f"({NAME_PATTERN})=")  # how a choice of tasks by a parameter begins
+CHOICE = re.compile(f"({NAME_PATTERN})=")  # the start of a selector that picks tasks by parameter
 NEXT_CHOICE = re.compile(f" (?={NAME_PATTERN}=)")
 _NUMBERS = "[0-9]+(?:-[0-9]+)?"
-NUMBER_CHOICE = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the end of grid.17 and of grid.1-5,9
+NUMBER_CHOICE = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the suffix of grid.17 or grid.1-5,9
 
 _QUOTED = re.compile(r""""(?:[^"]|"")*"|'(?:[^']|'')*'""")
 _END_IN_LIST = re.compile(r",|\Z")
@@ -25,37 +25,37 @@ _CLOSING = {"(": ")", "[": "]", "{": "}", '"': '"'}
 
 
 class ListedValue(NamedTuple):
-    """One item of a list."""
+    """One item of a comma-separated list."""
 
     text: str
     is_quoted: bool
-    numbers: range = range(0)  # of a range such as 1-5 or 0-100:10. Empty for any other value, such as 2024-01.
+    numbers: range = range(0)  # for a range such as 1-5 or 0-100:10; empty for other values, such as 2024-01
 
     def number_text(self, number: int) -> str:
-        """One of `numbers` as a value. As in bash, 01-10 gives numbers of the same width."""
+        """Format a member of `numbers`. As in bash, a range such as 01-10 is zero-padded to a fixed width."""
         return str(number).zfill(self.text.index("-") if self.text.startswith("0") else 0)
 
     def matches(self, value: str) -> bool:
-        """Whether a task's value is this text, or a number of this range."""
+        """Whether a task's parameter value equals this item or falls within its range."""
         if value == self.text:
             return True
-        is_number = value.isdecimal() and len(value) <= 18  # No range has longer numbers.
+        is_number = value.isdecimal() and len(value) <= 18  # Range bounds have at most 18 digits.
         return is_number and int(value) in self.numbers
 
 
 def read_values(text: str) -> list[ListedValue]:
-    """Split a comma-separated list into its items. Never fails: an unclosed quote or bracket is plain text."""
+    """Split a comma-separated list into its items. Never fails: an unclosed quote or bracket is taken literally."""
     return [value for value, _ in _values_from(text, 0, _END_IN_LIST)]
 
 
 def as_listed(value: str) -> str:
-    """A value as it is written in a list: in quotes, if it needs them."""
+    """Quote a value, if necessary, for use in a comma-separated list."""
     is_plain = value and read_values(value) == [ListedValue(value, is_quoted=False)]
     return value if is_plain else "'" + value.replace("'", "''") + "'"
 
 
 def read_choices(text: str) -> dict[str, list[ListedValue]]:
-    """The values by name in a text such as "lr=0.1,0.2 seed=1-3". A repeated name gets the values of all its lists."""
+    """Parse text such as "lr=0.1,0.2 seed=1-3" into values by name. The lists of a repeated name are concatenated."""
     choices: dict[str, list[ListedValue]] = {}
     start = 0
     while name := CHOICE.match(text, start):
@@ -66,7 +66,7 @@ def read_choices(text: str) -> dict[str, list[ListedValue]]:
 
 
 def _values_from(text: str, start: int, ends: re.Pattern[str]) -> Iterator[tuple[ListedValue, int]]:
-    """The items of the list that begins at `start`, each with the position after it."""
+    """Yield each item of the list at `start`, with its end position."""
     while True:
         quoted = _QUOTED.match(text, start)
         if quoted and ends.match(text, quoted.end()):
@@ -85,7 +85,7 @@ def _values_from(text: str, start: int, ends: re.Pattern[str]) -> Iterator[tuple
 
 
 def _numbers_of(item: str) -> range:
-    """The numbers of FIRST-LAST or FIRST-LAST:STEP. Empty for any other text."""
+    """Parse FIRST-LAST or FIRST-LAST:STEP. Return an empty range for any other text."""
     found = _RANGE.fullmatch(item)
     if found is None:
         return range(0)
@@ -94,7 +94,7 @@ def _numbers_of(item: str) -> range:
 
 
 def _closing_position(text: str, start: int) -> int:
-    """Where the bracket at `start` is closed. `start` for any other character, or if it is never closed."""
+    """Return the position that closes the bracket or quote at `start`, or `start` itself if there is none."""
     opening = text[start]
     if opening not in _CLOSING or text.find(_CLOSING[opening], start + 1) < 0:
         return start

@@ -1,7 +1,7 @@
-"""Reads and writes durations and times as people write them. Pure: the clock is passed as `now_utc`.
+"""Parses and formats human-readable durations and times. Pure: the current time is passed in as `now_utc`.
 
-Durations are seconds, times are UTC seconds since 1970. All functions that read text raise ValueError,
-which says what is wrong and what is allowed.
+Durations are in seconds and times are Unix timestamps. All parsers raise ValueError with a message that explains the
+accepted syntax.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from taskd.util.formats.sizes import NUMBER
 
 INSTANT_UTC_MAX = 1e11  # The year 5138. Later values are probably milliseconds.
 
-# Each unit at most once, from long to short: "1h1h" and "5s 3h" are probably mistakes.
+# Each unit may appear once, in descending order: "1h1h" and "5s 3h" are probably mistakes.
 _UNITS = ("w(?:eeks?)?", "d(?:ays?)?", "h(?:ours?)?", "(?:min(?:ute)?s?|m(?!s))", "(?:sec(?:ond)?s?|s)", "ms")
 _DURATION = re.compile("".join(rf"(?:({NUMBER})\s*{unit}\s*)?" for unit in _UNITS))
 _DURATION_UNITS_S = (7 * 86400.0, 86400.0, 3600.0, 60.0, 1.0, 0.001)
@@ -27,7 +27,7 @@ _DAY_WORD = re.compile(r"(?:(today|tomorrow)(?:\s+|$))?(?:(\d{1,2}):(\d{2})(?::(
 
 
 def duration_s(text: str) -> float:
-    """Seconds from "90", "1h30m", "1.5s", "500ms", "2d 12h", "1w". Zero is allowed, negative values are not."""
+    """Parse a non-negative duration such as "90", "1h30m", "1.5s", "500ms", "2d 12h" or "1w" into seconds."""
     lowered = text.strip().lower()
     if _SECONDS.fullmatch(lowered):
         return _checked_at_most(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
@@ -40,10 +40,10 @@ def duration_s(text: str) -> float:
 
 
 def retry_after_s(text: str, now_utc: float) -> float:
-    """Seconds from a duration, or until an HTTP date, as in the header Retry-After (RFC 9110, section 10.2.3)."""
+    """Parse a Retry-After header (RFC 9110, section 10.2.3), either a duration or an HTTP date, into a delay."""
     if not text.endswith(" GMT"):
         return duration_s(text)
-    from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
+    from email.utils import parsedate_to_datetime  # noqa: PLC0415 # Importing it takes 10 ms.
 
     try:
         return max(0.0, parsedate_to_datetime(text).timestamp() - now_utc)
@@ -52,7 +52,7 @@ def retry_after_s(text: str, now_utc: float) -> float:
 
 
 def format_duration(seconds: float) -> str:
-    """A duration for people, with at most two units: "1h30m", "2d4h", "12s", "1.5s", "250ms", "0s"."""
+    """Format a duration with at most two units: "1h30m", "2d4h", "12s", "1.5s", "250ms", "0s"."""
     sign = ""
     if seconds < 0:
         sign = "-"
@@ -82,10 +82,11 @@ def format_duration(seconds: float) -> str:
 
 
 def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
-    """UTC seconds from ISO 8601 ("2026-03-01T09:00:00+01:00", "2026-03-01 09:00", "2026-03-01"), "@1767225600" (seconds
-    since 1970), "now", "+1h30m", "today 18:00", "tomorrow 09:00", "03:00" (the next one).
+    """Parse a point in time into a Unix timestamp.
 
-    `zone` applies if the text has no time zone: UTC by default, None for the machine's local time.
+    Accepts ISO 8601 ("2026-03-01T09:00:00+01:00", "2026-03-01 09:00", "2026-03-01"), "@1767225600" (Unix time), "now",
+    "+1h30m", "today 18:00", "tomorrow 09:00" and "03:00" (the next occurrence). `zone` applies if the text has no time
+    zone; None means the machine's local time.
     """
     stripped = text.strip()
     lowered = stripped.lower()
@@ -116,7 +117,7 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
 
 
 def past_instant_utc(text: str, now_utc: float) -> float:
-    """UTC seconds from a duration before now, such as "30d", or from a time in ISO 8601 with its zone."""
+    """Parse an age such as "30d", or an ISO 8601 time with a zone, into a Unix timestamp."""
     try:
         return now_utc - duration_s(text)
     except ValueError:
@@ -129,7 +130,7 @@ def past_instant_utc(text: str, now_utc: float) -> float:
 
 
 def lacks_zone(text: str) -> bool:
-    """Whether this is a date or a time of day that does not name its time zone."""
+    """Whether `text` is a date or time of day without a time zone."""
     stripped = text.strip()
     try:
         return bool(stripped and _DAY_WORD.fullmatch(stripped.lower())) or not datetime.fromisoformat(stripped).tzinfo
@@ -138,7 +139,7 @@ def lacks_zone(text: str) -> bool:
 
 
 def in_local_zone(text: str, now_utc: float) -> str:
-    """A time that lacks a zone, in ISO 8601 with this machine's offset. Other text stays, also if it is wrong."""
+    """Convert a time without a zone to ISO 8601 with the local offset. Return other or invalid text unchanged."""
     if not lacks_zone(text):
         return text
     try:
@@ -148,13 +149,13 @@ def in_local_zone(text: str, now_utc: float) -> str:
 
 
 def require_zone(text: str) -> None:
-    """Raise ValueError if a time lacks its zone. A daemon does not know the zone of its client."""
+    """Raise ValueError if a time has no zone. The daemon does not know the client's time zone."""
     if lacks_zone(text):
         raise ValueError(f"{text!r} has no time zone: write 2026-03-01T09:00:00+01:00, or with Z for UTC")
 
 
 def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
-    """The date and time in `zone` for a match such as "tomorrow 09:00". A time without a day is its next occurrence."""
+    """Resolve a match such as "tomorrow 09:00" in `zone`. A time without a day means its next occurrence."""
     day, *clock = found.groups()
     now = datetime.fromtimestamp(now_utc, zone).replace(tzinfo=None)
     hour, minute, second = (int(part or 0) for part in clock)
@@ -164,7 +165,7 @@ def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> dateti
 
 
 def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
-    """ISO 8601 with seconds: "2026-03-01T09:00:00Z", or with the offset of `zone` (None: the machine's local time)."""
+    """Format a timestamp as ISO 8601, e.g. "2026-03-01T09:00:00Z". A `zone` of None means local time."""
     moment = datetime.fromtimestamp(math.floor(seconds), UTC)
     if zone is UTC:
         return moment.strftime("%Y-%m-%dT%H:%M:%SZ")
@@ -172,7 +173,7 @@ def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
 
 
 def _checked_at_most(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
-    """Return `amount`, which was read from `text`. Raises ValueError if it is above `bound`."""
+    """Return `amount`, which was parsed from `text`, or raise ValueError if it exceeds `limit`."""
     if amount > bound:
         raise ValueError(f"{text!r} is too large for {what}: at most {bound_text}")
     return amount
@@ -182,7 +183,7 @@ _RATE_PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def rate_per_s(text: str) -> float:
-    """Events per second from a rate such as "10/s", "30/m", "100/h" or "500/d"."""
+    """Parse a rate such as "10/s", "30/m", "100/h" or "500/d" into events per second."""
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?/ ?(s|sec|second|m|min|minute|h|hour|d|day)", text.strip())
     rate = 0.0
     if found:
@@ -194,7 +195,7 @@ def rate_per_s(text: str) -> float:
 
 
 def format_rate(per_s: float) -> str:
-    """A rate with the shortest period that gives a whole number, such as "10/m"."""
+    """Format a rate using the shortest period that yields an integer, e.g. "10/m"."""
     for unit, period_s in _RATE_PERIODS_S.items():
         if math.isclose(per_s * period_s, round(per_s * period_s)):
             return f"{round(per_s * period_s)}/{unit}"

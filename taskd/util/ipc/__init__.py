@@ -1,1 +1,1 @@
-"""Frames between processes of one machine, and the small event loop of the supervisor."""
+"""Framed communication between local processes, and the supervisor's minimal event loop."""

@@ -1,4 +1,4 @@
-"""Frame channels (loop.py) on the event loop of asyncio."""
+"""Adapter that runs frame channels (loop.py) on the asyncio event loop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 
 class AsyncioWatcher:
-    """See Watcher in loop.py. Must be created while the event loop runs."""
+    """Implements loop.Watcher for asyncio. Must be created inside a running event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -23,6 +23,5 @@ class AsyncioWatcher:
             self._loop.remove_writer(descriptor)
 
     def forget(self, descriptor: int) -> None:
-        """Stop watching a descriptor."""
         self._loop.remove_reader(descriptor)
         self._loop.remove_writer(descriptor)

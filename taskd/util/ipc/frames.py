@@ -1,8 +1,8 @@
-"""One end of a Unix stream socket that carries frames and open files. It never blocks, and needs no event loop.
+"""Non-blocking transport for frames and file descriptors over a Unix stream socket. Needs no event loop.
 
-Open files arrive with the first byte of their frame, so they are here when the frame is complete. Only the size of a
-frame is limited: both ends trust each other. So never receive from a process that runs user code
-(worker/runner/channels.py).
+Descriptors travel with the first byte of their frame, so they are available once the frame is complete. Both ends trust
+each other and only the frame size is limited, so never use this to receive from a process that runs user code (see
+worker/runner/channels.py).
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-HEAD_BYTES = 4  # Each frame starts with its length, a big-endian number of this size.
+HEAD_BYTES = 4  # Each frame starts with a big-endian length prefix of this size.
 FRAME_BYTES_MAX = 16 << 20
-READ_BYTES = 96 << 10  # From 128 KiB on, the C library maps new memory for the buffer of each read.
-_SEND_BYTES = 256 << 10  # Frames are joined up to this size.
+READ_BYTES = 96 << 10  # At 128 KiB and above, libc would mmap a new buffer for every read.
+_SEND_BYTES = 256 << 10  # Frames are coalesced up to this size.
 _DESCRIPTORS_AT_ONCE = 128
 _CREDENTIALS = struct.Struct("iII")
 
 
 class FrameStream:
-    """One end of a connection.
+    """One end of a framed connection.
 
-    Its owner calls `receive` when the socket is readable. It calls `flush` after `send`, and when the socket becomes
-    writable while `is_behind` is true.
+    Call `receive` when the socket is readable. Call `flush` after `send`, and whenever the socket becomes writable
+    while `has_unsent_data` is true.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -37,24 +37,22 @@ class FrameStream:
         self._descriptors: deque[int] = deque()
 
     def fileno(self) -> int:
-        """The descriptor of the socket. -1 after `close`."""
+        """Return the socket's file descriptor, or -1 after `close`."""
         return self._socket.fileno()
 
     @property
     def peer_uid(self) -> int:
-        """The user at the other end, when it connected."""
+        """The peer's UID at the time it connected."""
         raw = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         uid: int = _CREDENTIALS.unpack(raw)[1]
         return uid
 
     @property
     def is_behind(self) -> bool:
-        """Whether something waits to be sent."""
         return bool(self._unsent)
 
     @property
     def unsent_bytes(self) -> int:
-        """How much waits to be sent."""
         return sum(len(data) for data, _ in self._unsent)
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
@@ -65,7 +63,7 @@ class FrameStream:
         self._unsent.append((framed(body), descriptors))
 
     def flush(self) -> None:
-        """Send what the socket takes now. Raises OSError if the other end is gone."""
+        """Send as much as possible without blocking. Raises OSError if the peer is gone."""
         unsent = self._unsent
         while unsent:
             data, descriptors = unsent.popleft()
@@ -87,22 +85,22 @@ class FrameStream:
                 unsent.appendleft((memoryview(data)[sent:], ()))
 
     def _joined_with_next(self, first: bytes | memoryview) -> bytes | memoryview:
-        """Take the next frames from the queue and append them to `first`, so that one system call sends them all."""
+        """Dequeue further frames and append them to `first`, so that one system call sends them all."""
         parts = [first]
         size = len(first)
         while self._unsent and size < _SEND_BYTES:
             data, descriptors = self._unsent[0]
             if descriptors:
-                break  # Open files must go with the first byte of their frame.
+                break  # Descriptors must be sent with the first byte of their frame.
             self._unsent.popleft()
             parts.append(data)
             size += len(data)
         return b"".join(parts) if len(parts) > 1 else first
 
     def receive(self, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes] | None:
-        """The frames that are complete now, or None if nothing has arrived.
+        """Read from the socket and return the complete frames, or None if no data is available.
 
-        Raises EOFError at the end of the stream, and for a frame that is too large.
+        Raises EOFError at the end of the stream or if a frame is too large.
         """
         try:
             data, ancillary, flags, _ = self._socket.recvmsg(
@@ -119,7 +117,7 @@ class FrameStream:
                 found = array.array("i")
                 found.frombytes(content[: len(content) - len(content) % found.itemsize])
                 self._descriptors.extend(found)
-        # This process is out of descriptors, and cannot tell which frames lost their files.
+        # Out of file descriptors: there is no way to tell which frames lost theirs.
         if flags & socket.MSG_CTRUNC:
             data = b""
         if not data:
@@ -128,7 +126,7 @@ class FrameStream:
         return take_frames(self._received, bytes_max)
 
     def take_descriptors(self, count: int) -> list[int]:
-        """The open files of the next frame that has some. They belong to the caller now. Raises ValueError."""
+        """Take ownership of the next `count` received descriptors. Raises ValueError if there are too few."""
         if len(self._descriptors) < count:
             raise ValueError("the files that were announced did not arrive")
         return [self._descriptors.popleft() for _ in range(count)]
@@ -148,12 +146,12 @@ class FrameStream:
 
 
 def framed(body: bytes) -> bytes:
-    """A body with its length before it."""
+    """Prefix `body` with its length."""
     return len(body).to_bytes(HEAD_BYTES, "big") + body
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write all bytes to a descriptor that blocks. Raises OSError."""
+    """Write all of `data` to a blocking descriptor. Raises OSError."""
     rest = memoryview(data)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
@@ -176,6 +174,5 @@ def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[b
 
 
 def close_all(descriptors: Iterable[int]) -> None:
-    """Close these descriptors."""
     for descriptor in descriptors:
         os.close(descriptor)

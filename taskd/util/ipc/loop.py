@@ -1,4 +1,4 @@
-"""The event loop of the supervisor: epoll, timers, signals and streams. Small, so that it can be forked."""
+"""The supervisor's event loop: epoll, timers, signals and streams. Kept minimal so that it can be forked."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.util.ipc.frames import FrameStream
 
 
 class Timer:
-    """A call that is due later."""
+    """A cancelable handle for a scheduled callback."""
 
     __slots__ = ("call",)
 
@@ -26,18 +26,17 @@ class Timer:
         self.call: Callable[[], None] | None = call
 
     def cancel(self) -> None:
-        """Do not make the call."""
         self.call = None
 
 
 class _QueuedTimer(msgspec.Struct, order=True):
     due: float
-    number: int  # Unique and rising, so that timers with equal times keep their order.
+    number: int  # Tie-breaker that keeps timers with the same deadline in order.
     timer: Timer
 
 
 class Loop:
-    """Calls functions when descriptors are ready and when timers expire, in one thread."""
+    """A single-threaded event loop for file descriptors and timers."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -62,18 +61,17 @@ class Loop:
         self._epoll.unregister(descriptor)
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> Timer:
-        """Make a call after this time."""
         timer = Timer(call)
         self._timer_count += 1
         heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timer_count, timer))
         return timer
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Make a call at the end of this turn."""
+        """Run `callback` at the end of the current loop iteration."""
         self._ready_callbacks.append(call)
 
     def on_signal(self, number: int, call: Callable[[], None]) -> None:
-        """Make a call after each signal of this kind. Several signals can lead to one call."""
+        """Run `callback` from the loop when the signal arrives. Signals may be coalesced."""
         if not self._has_wakeup:
             self._has_wakeup = True
             wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -82,25 +80,25 @@ class Loop:
         signal.signal(number, lambda *_: self.call_soon(call))
 
     def run(self) -> None:
-        """Serve until `stop`."""
+        """Run the loop until `stop` is called."""
         self._is_running = True
         while self._is_running:
             self._run_once()
 
     def stop(self) -> None:
-        """End `run` after this turn."""
+        """Make `run` return after the current iteration."""
         self._is_running = False
 
     def _run_once(self) -> None:
-        """Wait for an event, then run the callbacks of ready descriptors, of due timers and of `call_soon`."""
-        while self._timers and self._timers[0].timer.call is None:  # The timer was cancelled.
+        """Wait for an event, then run the descriptor callbacks, the expired timers and the `call_soon` callbacks."""
+        while self._timers and self._timers[0].timer.call is None:  # canceled timer
             heappop(self._timers)
         if self._ready_callbacks:
             timeout_s = 0.0
         elif self._timers:
             timeout_s = max(0.0, self._timers[0].due - time.monotonic())
         else:
-            timeout_s = -1.0  # no limit
+            timeout_s = -1.0  # no timeout
 
         for descriptor, events in self._epoll.poll(timeout_s):
             on_ready = self._watched.get(descriptor)
@@ -127,12 +125,12 @@ def _drain_wakeup_pipe(descriptor: int) -> None:
 def _run_callback(call: Callable[..., None], *arguments: int) -> None:
     try:
         call(*arguments)
-    except Exception:  # An error in the handling of one task must not end all other tasks.
+    except Exception:  # An error while handling one task must not kill all the others.
         traceback.print_exc()
 
 
 class Watcher(Protocol):
-    """What a FrameChannel needs of an event loop: see Loop."""
+    """The event loop interface that FrameChannel needs. See Loop."""
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None: ...
 
@@ -142,7 +140,7 @@ class Watcher(Protocol):
 
 
 class FrameChannel:
-    """A FrameStream on an event loop. The frames of one turn of the loop are sent together at its end."""
+    """A FrameStream attached to an event loop. Outgoing frames are batched until the end of each loop iteration."""
 
     def __init__(
         self,
@@ -151,13 +149,15 @@ class FrameChannel:
         on_frames: Callable[[list[bytes]], None],
         on_end: Callable[[str], None],
     ) -> None:
-        """`on_end` gets the reason when the peer is gone or violates the protocol. The channel is then closed."""
+        """If the peer disconnects or violates the protocol, the channel closes and calls `on_closed` with the
+        reason.
+        """
         self.stream = stream
         self._loop = loop
         self._on_frames = on_frames
         self._on_end = on_end
         self._will_flush = False
-        self.is_full = False  # The socket takes no more at the moment.
+        self.is_full = False  # The socket's send buffer is full.
         loop.watch(stream.fileno(), self._on_ready)
 
     @property
@@ -166,18 +166,18 @@ class FrameChannel:
         return self.stream.fileno() >= 0
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
-        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
+        """Send a frame at the end of the current loop iteration. Takes ownership of the descriptors."""
         self.stream.send(body, descriptors)
         self._flush_soon()
 
     def read_rest(self) -> None:
-        """Read what a process sent before it ended. Does not wait, because its children may keep the socket open."""
+        """Read what a process sent before it exited. Never waits for EOF, as its children may hold the socket open."""
         with contextlib.suppress(EOFError):
             while self.stream.fileno() >= 0 and (frames := self.stream.receive()) is not None:
                 self._on_frames(frames)
 
     def close(self) -> None:
-        """Send what can be sent at once, and close the channel without calling `on_end`."""
+        """Flush as much as possible without blocking, then close the channel without calling `on_closed`."""
         if self.stream.fileno() >= 0:
             with contextlib.suppress(OSError):
                 self.stream.flush()
@@ -201,15 +201,15 @@ class FrameChannel:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Send the queued frames. While some do not fit into the socket, watch it for becoming writable."""
+        """Send the queued frames, and watch the socket for writability while any remain."""
         self._will_flush = False
         if self.stream.fileno() < 0:
             return
         try:
             self.stream.flush()
         except ConnectionError:
-            pass  # `receive` still returns the last frames of the peer, and then reports the end.
-        except OSError as error:  # A frame is lost, so the two ends no longer agree.
+            pass  # `receive` will still return the peer's last frames and then report EOF.
+        except OSError as error:  # A frame was lost, so the two ends are out of sync.
             self.close()
             self._on_end(f"a message could not be sent: {error.strerror}")
             return

@@ -1,8 +1,8 @@
-"""One end of a stream between a client and a process of an attempt. The client and the shim both use this module.
+"""One end of a stream between a client and a process in an attempt. Used by both the client and the shim.
 
-Each end connects to its machine's file process, which joins the two connections (fileserver/streams.py). After the
-answer to an HTTP request, the ends exchange frames: a kind, a length, and so many bytes. There are no acknowledgements.
-An end that cannot pass data on stops reading, and the sockets on the way then stop the sender.
+Each end connects to its machine's file server, which bridges the two connections (fileserver/streams.py). After an HTTP
+upgrade, the ends exchange frames consisting of a kind, a length and a payload. There are no acknowledgments: an end
+that cannot forward data stops reading, and socket backpressure stalls the sender.
 """
 
 from __future__ import annotations
@@ -15,52 +15,52 @@ from typing import Any, Literal
 
 from taskd.errors import message_in
 
-CHUNK_BYTES = 64 << 10  # The largest piece of data in one frame.
-BUFFER_BYTES_MAX = 256 << 10  # An end reads no more from a source while this much waits for its destination.
+CHUNK_BYTES = 64 << 10  # Maximum data per frame.
+BUFFER_BYTES_MAX = 256 << 10  # Stop reading from a source while this much is buffered for its destination.
 FRAME_BYTES_MAX = 1 << 20
 CONNECT_TIMEOUT_S = 2.0
-LOOPBACK = "127.0.0.1"  # Both ends of a forwarded port have this address.
+LOOPBACK = "127.0.0.1"  # The address of both ends of a forwarded port.
 STREAMS_PATH = "/v1/streams/"
 SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: taskd-stream\r\n\r\n"
-TASK_TERMINAL = "task"  # The name of the terminal of the task's own command.
-FRAME_HEAD = struct.Struct("!BI")  # the kind, and the length of the content
+TASK_TERMINAL = "task"  # The terminal name of the task's main command.
+FRAME_HEAD = struct.Struct("!BI")  # kind, payload length
 
 Side = Literal["client", "task"]
 
 
 class FrameKind(enum.IntEnum):
-    """The content of DATA and STDERR is bytes, EOF has none, and the others have a JSON object."""
+    """Frame types. DATA and STDERR carry raw bytes, EOF has no payload, and the others carry a JSON object."""
 
     OPEN = 1  # The client's first frame: see `Sessions._open` in worker/supervisor/shim/sessions.py.
-    OPENED = 2  # The shim's answer, with `port`.
-    REFUSED = 3  # The shim's answer, or its last frame: `message`, and the `exit_code` for the client.
-    DATA = 4  # The shim sends an empty one each second, so that the client notices a cut link.
+    OPENED = 2  # The shim's response, with `port`.
+    REFUSED = 3  # The shim's response or final frame, with `message` and the client's `exit_code`.
+    DATA = 4  # The shim sends an empty one every second so that the client can detect a dead link.
     STDERR = 5
-    EOF = 6  # The sender's data has ended. The other direction continues.
+    EOF = 6  # The sender has no more data. The other direction stays open.
     RESIZE = 7  # `rows` and `columns` of the client's terminal.
-    EXIT = 8  # The process has ended with `exit_code`, and all its output was sent.
+    EXIT = 8  # The process exited with `exit_code` and all its output was sent.
 
 
 def request_head(stream: str, side: Side, key: str = "") -> bytes:
-    """The request for one end of a stream. `key` is that of a task, whose user may have no other access."""
+    """Build the HTTP request that opens one end of a stream. `key` is a task key: its user may have no other access."""
     return f"GET {STREAMS_PATH}{stream}/{side} HTTP/1.1\r\nHost: taskd\r\nAuthorization: Bearer {key}\r\n\r\n".encode()
 
 
 def reset_at_close(connection: socket.socket, *, is_wanted: bool) -> None:
-    """Choose whether closing a TCP connection resets it, instead of ending it normally.
+    """Set whether closing a TCP connection sends a reset instead of shutting down gracefully.
 
-    A forwarded connection is reset unless its data is complete, so that the peer cannot mistake a part for the whole.
+    Forwarded connections are reset unless all data was delivered, so that the peer can detect truncation.
     """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
 class StreamEnd:
-    """A connection to the file process that never blocks. The constructor raises OSError.
+    """A non-blocking connection to the file server. The constructor raises OSError.
 
     Attributes:
-        is_closed: True once the connection has ended, or has failed.
-        has_write_failed: True if the other end is gone. Its last frames may still be there to read.
-        refusal: Why a file process has refused the stream, if one has.
+        is_closed: Whether the connection was closed or failed.
+        has_write_failed: Whether the peer is gone. Its last frames may still be readable.
+        rejection: The reason why a file server rejected the stream, if any.
     """
 
     def __init__(self, socket_path: str, request: bytes) -> None:
@@ -93,7 +93,7 @@ class StreamEnd:
         return len(self._unsent) >= BUFFER_BYTES_MAX
 
     def send(self, kind: FrameKind, data: bytes = b"") -> None:
-        """Queue a frame, and send what the socket takes."""
+        """Queue a frame and send as much as possible without blocking."""
         self._unsent += FRAME_HEAD.pack(kind, len(data)) + data
         self.flush()
 
@@ -111,7 +111,7 @@ class StreamEnd:
                 self.has_write_failed = True
 
     def receive(self) -> list[tuple[int, bytes]]:
-        """The frames that have arrived, each with its kind. An unknown kind comes from a newer version."""
+        """Return the received frames as (kind, payload) pairs. Newer peers may send unknown kinds."""
         try:
             data = b"" if self.is_closed else self._socket.recv(BUFFER_BYTES_MAX)
         except BlockingIOError:
@@ -130,12 +130,12 @@ class StreamEnd:
         self._socket.close()
 
     def _read_http_answer(self) -> None:
-        """Once the file process's HTTP answer is complete: switch to frames, or record the refusal and close."""
+        """Handle the file server's HTTP response once complete: switch to frames, or record the rejection and close."""
         if self._received.startswith(SWITCHED):
             del self._received[: len(SWITCHED)]
             self._is_joined = True
             self.flush()
-        elif self._received.endswith(b"}}") or len(self._received) > CHUNK_BYTES:  # An error document is complete.
+        elif self._received.endswith(b"}}") or len(self._received) > CHUNK_BYTES:  # a complete JSON error
             body = self._received.partition(b"\r\n\r\n")[2]
             try:
                 self.refusal = message_in(json.loads(body))
@@ -144,7 +144,7 @@ class StreamEnd:
             self.close()
 
     def _take_frames(self) -> list[tuple[int, bytes]]:
-        """Remove the complete frames from the buffer, and return them. A frame that is too large closes the stream."""
+        """Remove and return the complete frames in the buffer. An oversized frame closes the stream."""
         frames = []
         start = 0
         while len(self._received) - start >= FRAME_HEAD.size:

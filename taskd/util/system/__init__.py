@@ -1,1 +1,1 @@
-"""The operating system, as several programs of taskd use it: paths, processes, users, and calls that may hang."""
+"""Operating system helpers shared by taskd's processes: paths, processes, users and calls that may hang."""

@@ -1,4 +1,4 @@
-"""Finds out whether this process can open more files."""
+"""Checks whether this process has file descriptors to spare."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ FREE_DESCRIPTORS_MIN = 16
 
 
 def probe_descriptors(margin: int = 1) -> tuple[int, OSError | None]:
-    """Open `margin` times FREE_DESCRIPTORS_MIN descriptors, and close them again.
+    """Try to open `margin` times FREE_DESCRIPTORS_MIN descriptors, then close them.
 
-    Returns how many could be opened, and the error if that was not all.
+    Returns the number opened, and the error if one occurred.
     """
     opened: list[int] = []
     try:

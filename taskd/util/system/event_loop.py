@@ -1,4 +1,4 @@
-"""The event loop of the daemon and of the process that makes HTTP calls: uvloop where it is installed."""
+"""Event loop setup for the daemon and the HTTP call process. Uses uvloop if it is installed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def run(main: Coroutine[Any, Any, _Result]) -> _Result:
 
 def _new_event_loop() -> asyncio.AbstractEventLoop:
     try:
-        import uvloop  # noqa: PLC0415  # not on every platform
+        import uvloop  # noqa: PLC0415 # not available on every platform
     except ImportError:
         return asyncio.new_event_loop()
 
@@ -31,7 +31,7 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
             if _is_ip_address(host):
                 # uvloop's sock_connect passes no socket type, and without one even this lookup would use a thread.
                 return await super().getaddrinfo(host, port, type=type or socket.SOCK_STREAM, **options)
-            # libuv runs only two lookups at once, so two unresponsive names would block all others.
+            # libuv runs only two lookups concurrently, so two hanging lookups would block all the others.
             lookup = partial(socket.getaddrinfo, host, port, type=type, **options)
             return await asyncio.wrap_future(in_own_thread(lookup))
 

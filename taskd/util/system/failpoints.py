@@ -1,7 +1,7 @@
-"""Places where a test can kill taskd, as by `kill -9`, between two steps that must not depend on each other.
+"""Failpoints, where a test can SIGKILL taskd between two steps to check crash safety.
 
-`TASKD_FAILPOINT=NAME` in the environment kills the process at its first call of this point, `NAME:COUNT` at the call
-with this number. Without the variable, a point is a call of an empty function.
+`TASKD_FAILPOINT=NAME` kills the process the first time that it hits the failpoint, and `NAME:COUNT` on hit number
+COUNT. Without the variable, failpoints are no-ops.
 """
 
 from __future__ import annotations
@@ -13,26 +13,25 @@ VARIABLE = "TASKD_FAILPOINT"
 
 
 class _Trap:
-    """Counts the calls of one point and kills the process."""
+    """Counts the hits of one failpoint and kills the process on the selected hit."""
 
     def __init__(self, wanted: str) -> None:
-        """Raises ValueError."""
+        """Parse NAME or NAME:COUNT. Raises ValueError."""
         self._name, colon, count = wanted.partition(":")
         self._hits_left = int(count) if colon else 1
         if not self._name or self._hits_left < 1:
             raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, with a COUNT of 1 or more, not {wanted!r}")
 
     def hit(self, name: str, *, with_parent: bool = False) -> None:
-        """Count a call of the failpoint `name`.
-
-        At the chosen call, kill this process, and on request its parent first.
+        """Count a hit of the failpoint `name`. On the selected hit, kill the parent (if requested), then this
+        process.
         """
         if name != self._name:
             return
         self._hits_left -= 1
         if self._hits_left:
             return
-        if with_parent and (parent := os.getppid()) > 1:  # 1: the parent is already gone, and init has replaced it.
+        if with_parent and (parent := os.getppid()) > 1:  # PID 1 means that the parent already exited.
             os.kill(parent, signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -1,5 +1,6 @@
-"""Decides whether another process of this machine hangs: see
-docs/decisions/0068-health-checks-and-stall-detection.md.
+"""Detects when another local process hangs.
+
+See docs/decisions/0068-health-checks-and-stall-detection.md.
 """
 
 from __future__ import annotations
@@ -12,20 +13,20 @@ HUNG_S = 30.0  # A healthy disk under heavy load can take many seconds for one o
 
 
 class HangDetector:
-    """Watches one process until it hangs, or until `close`.
+    """Monitors one process until it hangs or `close` is called.
 
-    A process hangs if it owes an answer and has not run for HUNG_S. The seconds are counted by checks and not read from
-    a clock, so the time in which this process was suspended too does not count.
+    A process is hung if a response is pending and the process has not run for HANG_TIMEOUT_S. Time is measured by
+    counting checks rather than reading a clock, so periods when this process was also suspended do not count.
 
     Args:
-        awaited: Returns None if the process owes no answer. Otherwise a number that changes with each of its answers.
+        pending_marker: Returns None if no response is pending, otherwise a number that changes with each response.
         on_hung: Called at most once.
-        pid: The process, if the kernel can be asked about it. With 0, only its answers show that it runs.
+        pid: The process to inspect in /proc. If 0, only responses count as activity.
     """
 
     def __init__(self, awaited: Callable[[], int | None], on_hung: Callable[[], object], pid: int = 0) -> None:
         self.pid = pid
-        self.waited_s = 0.0  # for the answer that the process owes, whether it has run or not
+        self.waited_s = 0.0  # time spent waiting for the pending response, whether or not the process ran
         self._awaited = awaited
         self._on_hung = on_hung
         self._last_awaited: int | None = None
@@ -35,11 +36,10 @@ class HangDetector:
         self._timer = self._loop.call_later(CHECK_S, self._check)
 
     def close(self) -> None:
-        """Stop watching."""
         self._timer.cancel()
 
     def _check(self) -> None:
-        """Every CHECK_S: add up how long the process has owed the same answer without running, and report a hang."""
+        """Track how long the same response has been pending while the process was inactive, and report a hang."""
         awaited = self._awaited()
         if awaited is None or awaited != self._last_awaited:
             self.waited_s = 0.0
@@ -54,7 +54,7 @@ class HangDetector:
             self._timer = self._loop.call_later(CHECK_S, self._check)
 
     def _has_run(self) -> bool:
-        """Whether the main thread runs, waits for a processor, or has woken up since the last call."""
+        """Whether the process's main thread is runnable or has woken up since the last call."""
         try:
             with open(f"/proc/{self.pid}/status", "rb") as file:
                 status = dict(line.split(b":", 1) for line in file)

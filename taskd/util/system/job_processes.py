@@ -1,7 +1,7 @@
-"""The pid files of a Slurm job, by which a signal finds the job's script or its steps.
+"""PID files of a Slurm job, used to signal the job's script or steps.
 
-The first process of the job and `srun` write the files. The shim reads them for `scancel --signal`, and the first
-process for `sbatch --signal`. Both run as the user of the job. This module needs only the standard library.
+The job's initial process and `srun` write the files. The shim reads them for `scancel --signal`, and the initial
+process for `sbatch --signal`. Both run as the job's user. This module depends only on the standard library.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ PID_FILE_BYTES_MAX = 1 << 20
 
 
 def state_directory(task_directory: str) -> str:
-    """The directory with the files that the processes of one job share. `task_directory` is TASKD_TASK_DIR."""
+    """Return the directory for files shared by a job's processes. `task_directory` is TASKD_TASK_DIR."""
     return f"{task_directory}/.slurm"
 
 
 def write_pid_file(task_directory: str, target: Target, pids: Iterable[int]) -> str:
-    """Record processes of a target, and return the path of the file. The caller removes it when they have ended.
+    """Write a PID file for `target` and return its path. The caller removes it after the processes exit.
 
-    As for kill(2), a negative number stands for a process group.
+    As in kill(2), a negative PID denotes a process group.
     """
     directory = f"{state_directory(task_directory)}/{target}"
     os.makedirs(directory, exist_ok=True)
@@ -35,23 +35,23 @@ def write_pid_file(task_directory: str, target: Target, pids: Iterable[int]) -> 
 
 
 def has_started(task_directory: str) -> bool:
-    """Whether the script of the job runs."""
+    """Whether the job's script has started."""
     return os.path.isdir(f"{state_directory(task_directory)}/script")
 
 
 def termination_marker(task_directory: str) -> str:
-    """The file that exists after the job has got its TERM."""
+    """Return the path of the marker file that exists once the job has received SIGTERM."""
     return f"{state_directory(task_directory)}/terminated"
 
 
 def send_signal(task_directory: str, target: Target, number: int) -> None:
-    """Send a signal to the processes of a target. Processes that have ended are skipped."""
+    """Signal the processes of `target`, skipping any that have exited."""
     directory = f"{state_directory(task_directory)}/{target}"
     with suppress(OSError):
         for name in os.listdir(directory):
             for pid in _read_pids(f"{directory}/{name}"):
                 with suppress(OSError, OverflowError):
-                    # The file of an srun that was killed stays, and its numbers may be in use again.
+                    # A killed srun leaves its file behind, and the PIDs may have been reused.
                     if abs(pid) > 1 and os.getsid(abs(pid)) == os.getsid(0):
                         os.kill(pid, number)
 

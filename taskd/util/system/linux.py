@@ -1,6 +1,6 @@
-"""System calls of Linux that the standard library lacks, or has only in some builds of Python.
+"""Linux system calls that the standard library does not provide, or provides only in some Python builds.
 
-A Python that was built for an old C library, such as conda's, has no memfd, no pidfd and no seals.
+Builds that target an old libc, such as conda's, have no memfd, pidfd or file seals.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _BLOCK_BYTES = 4096
 _USUAL_GROUPS_MAX = 64
 _PTRACE_DETACH = 17
 _KCMP_VM = 1
-# The C library has no function for kcmp(2), and its number depends on the processor.
+# libc has no wrapper for kcmp(2), and its syscall number depends on the architecture.
 _KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "armv6l": 378, "ppc64le": 354}
 _KCMP = _KCMP_NUMBERS.get(os.uname().machine)
-# These calls have the same number on all those processors. glibc has functions for them only from 2.36 on.
+# These syscall numbers are the same on all of those architectures. glibc added wrappers only in 2.36.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
@@ -39,7 +39,7 @@ _F_SEAL_SHRINK = 2
 _F_SEAL_GROW = 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
-# In glibc only fallocate64 always takes 64-bit offsets. In musl the plain name does.
+# In glibc, only fallocate64 always takes 64-bit offsets. In musl, fallocate does.
 _fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
@@ -55,29 +55,29 @@ def drop_capabilities() -> None:
 
 
 def group_list(user: str, gid: int) -> list[int]:
-    """The ids of a user's groups, including `gid`. Raises OSError.
+    """Return a user's group IDs, including `gid`. Raises OSError.
 
-    Unlike `os.getgrouplist`, this lets other threads run while it waits for a directory service such as LDAP.
+    Unlike `os.getgrouplist`, this releases the GIL while waiting for a directory service such as LDAP.
     """
     count = ctypes.c_int(_USUAL_GROUPS_MAX)
     while True:
         groups = (ctypes.c_uint * count.value)()
         if _libc.getgrouplist(os.fsencode(user), ctypes.c_uint(gid), groups, ctypes.byref(count)) >= 0:
             return groups[: count.value]
-        if count.value <= len(groups):  # Otherwise the call has said how many groups there are.
+        if count.value <= len(groups):  # Otherwise `count` now holds the required size.
             raise OSError(f"the groups of {user} cannot be read")
 
 
 def release_free_memory() -> None:
-    """Give the unused pages inside the heap back to the kernel: see malloc_trim(3). Only glibc needs and has this."""
+    """Return unused heap pages to the kernel: see malloc_trim(3). Only glibc needs and provides this."""
     if hasattr(_libc, "malloc_trim"):
         _libc.malloc_trim(ctypes.c_size_t(0))
 
 
 def lock_code() -> None:
-    """Keep the pages of this program and its libraries in memory once they have been used: see mlock2(2).
+    """Lock the pages of this executable and its libraries in memory as they are faulted in: see mlock2(2).
 
-    What exceeds RLIMIT_MEMLOCK stays unlocked, and so does everything with a glibc older than 2.27.
+    Pages beyond RLIMIT_MEMLOCK stay unlocked. This is a no-op with glibc older than 2.27.
     """
     if not hasattr(_libc, "mlock2"):
         return
@@ -91,14 +91,14 @@ def lock_code() -> None:
 
 
 def share_memory(pid: int, other_pid: int) -> bool:
-    """Whether two processes have one address space, as between vfork and exec. False if the kernel does not say."""
+    """Whether two processes share an address space, as they do between vfork and exec. False if unknown."""
     return _KCMP is not None and _syscall(_KCMP, pid, other_pid, _KCMP_VM, 0, 0) == 0
 
 
 def stop_tracing(pid: int, status: int) -> None:
-    """Let a child continue that has made this process its tracer with PTRACE_TRACEME, and has stopped with `status`.
+    """Detach from a child that called PTRACE_TRACEME and stopped with `status`, so that it continues.
 
-    The child receives the signal at which it has stopped, except the TRAP that tracing adds to each exec.
+    The signal that stopped the child is forwarded, except for the SIGTRAP that tracing raises on each exec.
     """
     number = os.WSTOPSIG(status)
     passed_on = 0 if number == signal.SIGTRAP else number
@@ -106,30 +106,30 @@ def stop_tracing(pid: int, status: int) -> None:
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor for a process, which is closed at exec: see pidfd_open(2). Raises OSError."""
+    """Open a close-on-exec descriptor for a process: see pidfd_open(2). Raises OSError."""
     return _raise_on_error(_syscall(_PIDFD_OPEN, pid, 0))
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to the process of a descriptor from `pidfd_open`. Raises OSError."""
+    """Signal a process through a descriptor from `pidfd_open`. Raises OSError."""
     _raise_on_error(_syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))
 
 
 def memfd_create(name: str, *, allows_sealing: bool = False) -> int:
-    """The descriptor of a new file in memory, which is closed at exec: see memfd_create(2). Raises OSError."""
+    """Create an in-memory file and return its close-on-exec descriptor: see memfd_create(2). Raises OSError."""
     flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if allows_sealing else 0)
     return _raise_on_error(_libc.memfd_create(os.fsencode(name), flags))
 
 
 def seal_size(descriptor: int) -> None:
-    """Forbid any change of the size of a file from `memfd_create` that allows sealing. Raises OSError."""
+    """Seal a memfd against resizing. It must have been created with `allows_sealing`. Raises OSError."""
     fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
 
 
 def drop_before(descriptor: int, offset: int) -> int:
-    """Free the whole blocks of a file before `offset`, by punching a hole. The offsets of the rest stay the same.
+    """Deallocate all whole blocks before `offset`. The remaining data keeps its offsets.
 
-    Returns the offset at which the rest begins. Raises OSError, also if the file system has no holes.
+    Returns the end of the hole. Raises OSError, including when the file system does not support holes.
     """
     start = offset // _BLOCK_BYTES * _BLOCK_BYTES
     _raise_on_error(_fallocate(descriptor, _FALLOC_PUNCH_HOLE | _FALLOC_KEEP_SIZE, 0, start))
@@ -137,7 +137,7 @@ def drop_before(descriptor: int, offset: int) -> int:
 
 
 def sync_file_system(descriptor: int) -> None:
-    """Wait until all changes of the file system of an open file are on its disk: see syncfs(2). Raises OSError."""
+    """Flush the file system that contains an open file to disk: see syncfs(2). Raises OSError."""
     _raise_on_error(_libc.syncfs(descriptor))
 
 

@@ -1,4 +1,4 @@
-"""How much of a machine's memory its tasks may use together."""
+"""Computes how much of a machine's memory is available to tasks."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ RESERVE_BYTES_MAX = 4 << 30
 
 
 def bytes_for_tasks(total_bytes: int) -> int:
-    """The memory of a machine, less a reserve of 320 MiB and a twentieth. Tasks get at least half."""
+    """Return the total memory minus a reserve of 320 MiB plus 5% (at most 4 GiB). Tasks get at least half."""
     return total_bytes - min(RESERVE_BASE_BYTES + total_bytes // 20, RESERVE_BYTES_MAX, total_bytes // 2)

@@ -1,4 +1,4 @@
-"""The file systems of this machine: which are mounted, and which should be. No function here asks a file server."""
+"""Inspects this machine's actual and expected mounts, without contacting any network file system."""
 
 from __future__ import annotations
 
@@ -9,53 +9,53 @@ from functools import cache
 
 MOUNTED = "/proc/self/mountinfo"
 CONFIGURED = "/etc/fstab"
-# The network file systems that show the same inode numbers on all machines. sshfs, for example, does not.
+# Network file systems whose inode numbers are the same on all machines (unlike sshfs, for example).
 _NETWORK_TYPES = ("nfs", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "afs", "fuse.ceph", "fuse.glusterfs")
 _AUTOMOUNTER = "autofs"
 
 
 def type_of(device: int) -> str:
-    """The type of the file system with this `st_dev`, such as "nfs4". Empty if it is unknown."""
-    if not os.path.exists(MOUNTED):  # This is not Linux.
+    """Return the type of the file system with this `st_dev`, such as "nfs4", or "" if unknown."""
+    if not os.path.exists(MOUNTED):  # not Linux
         return ""
     number = f"{os.major(device)}:{os.minor(device)}"
     return next((kind for its_number, _, kind in _mounted() if its_number == number), "")
 
 
-@cache  # A client asks for each task that it submits.
+@cache  # Clients call this for every task they submit.
 def is_on_network(device: int) -> bool:
     """Whether other machines can mount the file system with this `st_dev`, and recognize its directories."""
     return type_of(device).startswith(_NETWORK_TYPES)
 
 
 def missing_mount(path: str) -> str:
-    """The mount point at or above a path that /etc/fstab names, and that is not mounted. Empty if there is none.
+    """Return the unmounted /etc/fstab mount point at or above `path`, or "" if there is none.
 
     Args:
-        path: An absolute path without symbolic links.
+        path: An absolute path without symlinks.
     """
     return min((point for point in missing_mounts() if f"{path}/".startswith(f"{point}/")), key=len, default="")
 
 
 def missing_mounts() -> set[str]:
-    """The mount points that /etc/fstab wants mounted, at boot or on their first use, and that are not mounted now."""
+    """Return the boot-time and automount entries in /etc/fstab that are not currently mounted."""
     wanted = {point for point, options in _configured() if "noauto" not in options or "x-systemd.automount" in options}
     if not wanted:
         return set()
     mounted = {point for _, point, kind in _mounted() if kind != _AUTOMOUNTER}
     if not mounted:
-        return set()  # The table of mounts cannot be read.
+        return set()  # The mount table is unreadable.
     return wanted - mounted
 
 
 def _mounted() -> Iterator[tuple[str, str, str]]:
-    """The device number, the mount point and the type of each mount."""
+    """Yield the device number, mount point and type of each mount."""
     for fields in _table(MOUNTED):
         yield fields[2], _unescaped(fields[4]), fields[fields.index("-") + 1]
 
 
 def _configured() -> Iterator[tuple[str, list[str]]]:
-    """The mount point and the options of each line of /etc/fstab."""
+    """Yield the mount point and options of each /etc/fstab entry."""
     for fields in _table(CONFIGURED):
         if len(fields) < 2:
             continue
@@ -74,5 +74,5 @@ def _table(path: str) -> list[list[str]]:
 
 
 def _unescaped(field: str) -> str:
-    """Decode the octal escapes with which mount tables write spaces and other special characters."""
+    """Decode the octal escapes that mount tables use for spaces and other special characters."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)

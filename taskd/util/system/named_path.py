@@ -1,4 +1,4 @@
-"""Reads files whose paths a person has named. They may be on a network disk that hangs, so no event loop touches them.
+"""Accesses user-specified paths off the event loop, because they may be on a hung network disk.
 
 See docs/decisions/0048-content-addressed-tar-archives.md.
 """
@@ -16,32 +16,34 @@ from taskd.errors import DiskHangs
 from taskd.util.formats.problem import Problem
 from taskd.util.system.own_thread import in_own_thread
 
-HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.
-IDLE_S = 1.0  # The thread waits this long for another call, because a thread for each call would be slow.
+HANGS_S = 15.0  # Long enough to read a few small files, even on a busy machine or if a disk has to spin up.
+IDLE_S = 1.0  # The thread lingers this long for another call, because starting a thread per call would be slow.
 
 Result = TypeVar("Result")
 
 
 class NamedPath:
-    """Runs the calls that touch one path, one after the other. So a disk that hangs blocks only one thread.
+    """Runs the calls that access one path sequentially, so that a hung disk blocks only one thread.
 
     Args:
-        what: The path, for people. It follows the words "the disk of".
-        consequence: What does not work while the disk hangs.
+        description: Describes the path in messages, after the words "the disk of".
+        consequence: Describes what stops working while the disk hangs.
     """
 
     def __init__(self, what: str, consequence: str) -> None:
-        self.on_recovered: Callable[[], object] = lambda: None  # called when a call ends that took too long
+        self.on_recovered: Callable[[], object] = lambda: None  # called when a timed-out call finally returns
         self._description = what
         self._hang_message = f"{consequence}, because the disk of {what} does not answer"
         self._queued_calls: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
         self._has_thread = False
         self._changed = threading.Condition()  # protects the two attributes above
         self._running_call: Future[Any] | None = None
-        self._hanging_call: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
+        self._hanging_call: asyncio.Future[Any] | None = None  # the call that was running when a caller timed out
 
     async def run(self, call: Callable[[], Result]) -> Result:
-        """The result of a call in another thread. Raises DiskHangs after HANGS_S, OSError, and what the call raises."""
+        """Run `call` in the worker thread. Raises DiskHangs after HANG_TIMEOUT_S, OSError, or whatever `call`
+        raises.
+        """
         future = Future[Result]()
         try:
             self._submit(future, call)
@@ -60,7 +62,7 @@ class NamedPath:
                 self._queued_calls.pop(future, None)
 
     def problems(self) -> list[Problem]:
-        """The problem of this disk, from when a call has taken too long until that call ends."""
+        """Report a disk problem from the time a call times out until that call returns."""
         if self._hanging_call is None:
             return []
         return [
@@ -73,8 +75,8 @@ class NamedPath:
         ]
 
     def _on_hanging_call_done(self, call: asyncio.Future[Any]) -> None:
-        """Clear the disk's problem, because the call that was hanging has ended."""
-        call.exception()  # Its caller has left. Otherwise asyncio would log the error.
+        """Clear the disk problem now that the hung call has returned."""
+        call.exception()  # The caller is gone. Retrieve the exception so that asyncio does not log it.
         self._hanging_call = None
         self.on_recovered()
 
@@ -84,13 +86,13 @@ class NamedPath:
             if not self._has_thread:
                 thread = in_own_thread(self._serve)
                 if thread.done():
-                    thread.result()  # Raises the error of a thread that could not start.
+                    thread.result()  # Raises if the thread failed to start.
                 self._has_thread = True
             self._queued_calls[future] = call
             self._changed.notify()
 
     def _serve(self) -> None:
-        """In the thread: run the queued calls in order, and exit after IDLE_S without any."""
+        """Run queued calls in order, and exit after being idle for IDLE_TIMEOUT_S. Runs in the worker thread."""
         while True:
             with self._changed:
                 if not self._changed.wait_for(lambda: self._queued_calls, IDLE_S):
@@ -101,6 +103,6 @@ class NamedPath:
                 self._running_call = future
                 try:
                     future.set_result(call())
-                except Exception as error:  # The caller gets it from the future.
+                except Exception as error:  # Propagated through the future.
                     future.set_exception(error)
                 self._running_call = None

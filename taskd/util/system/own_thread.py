@@ -1,4 +1,4 @@
-"""Runs a call that may never return, such as the look-up of a name, or of a file on a network disk."""
+"""Runs a call that may never return, such as a DNS lookup or a file access on a network disk."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ Result = TypeVar("Result")
 
 
 def in_own_thread(call: Callable[[], Result]) -> Future[Result]:
-    """Start the call in a new thread. In a pool it would delay other work, and the exit of the process.
+    """Start `call` in a new daemon thread. In a thread pool, a hung call would delay other work and process exit.
 
-    The future cannot be cancelled, so several callers can wait for it. It has an OSError if no thread can be started.
+    The future cannot be canceled, so several callers can wait for it. It fails with OSError if the thread cannot start.
     """
     future = Future[Result]()
     future.set_running_or_notify_cancel()
@@ -21,7 +21,7 @@ def in_own_thread(call: Callable[[], Result]) -> Future[Result]:
     def run() -> None:
         try:
             future.set_result(call())
-        except Exception as error:  # The caller gets it from the future.
+        except Exception as error:  # Propagated through the future.
             future.set_exception(error)
 
     try:

@@ -1,8 +1,8 @@
-"""The paths of configuration, state and sockets on this machine. Imports very little, so that commands start quickly.
+"""Locates configuration, state and sockets on this machine. Imports very little, so that commands start quickly.
 
-For root: /etc/taskd, /var/lib/taskd, /run/taskd. For a systemd service: the directories in its unit. For a user: the
-XDG directories, and without XDG_RUNTIME_DIR a private directory below the state directory for sockets. Several machines
-may share a home directory, so each has its own state directory in it.
+Root uses /etc/taskd, /var/lib/taskd and /run/taskd. A systemd service uses the directories in its unit. Other users get
+the XDG directories; without XDG_RUNTIME_DIR, sockets go in a subdirectory of the state directory. Machines may share a
+home directory, so the state directory is per host.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from taskd.util.system import mounts
 CONFIG_NAME = "taskd.toml"
 CLIENT_SETTINGS_NAME = "client.toml"
 KEY_NAME = "cluster.key"
-IDENTITY_NAME = "node.json"  # in the state directory of a role
+IDENTITY_NAME = "node.json"  # in each role's state directory
 # A user's worker runs tasks in a sibling of ~/.local/state/taskd, and links to it: see worker/runner/task_root.py.
 TASK_ROOT_NAME = "taskd-tasks"
 TASK_ROOT_LINK_NAME = "task-root"
-# The usual socket. A daemon with one role listens under the name of that role, and the usual name is a link.
+# The default socket. A single-role daemon listens on a role-specific name, and the default name is a symlink.
 SOCKET_NAME = "taskd.sock"
 ROLE_SOCKET_NAMES = {"scheduler": "taskd-scheduler.sock", "worker": "taskd-worker.sock"}
 SOCKET_NAMES = (SOCKET_NAME, *ROLE_SOCKET_NAMES.values())
 SOCKET_VARIABLE = "TASKD_SOCKET"
-ACCESS_VARIABLE = "TASKD_ACCESS"  # Names the access file for a daemon on another machine.
+ACCESS_VARIABLE = "TASKD_ACCESS"  # Path of the access file for a remote daemon.
 
 NAMED = f"with --socket or {SOCKET_VARIABLE}"
 NEEDS_ACCESS = (
@@ -36,13 +36,12 @@ NEEDS_ACCESS = (
     f'Copy it here, and name it with --access, {ACCESS_VARIABLE} or Client(access="laptop.access")'
 )
 
-SOCKET_PATH_BYTES_MAX = 107  # The sun_path of the kernel has 108 bytes, with a zero at the end.
+SOCKET_PATH_BYTES_MAX = 107  # The kernel's sun_path holds 108 bytes, including the terminating NUL.
 CONNECT_TIMEOUT_S = 2.0  # A daemon that is too busy to accept within this time still counts as alive.
 
 
 class Places(NamedTuple):
-    """The directories of one user: `config` for settings and the key, `state` for what must survive, `runtime` for
-    sockets."""
+    """A user's directories: `config` for settings and the key, `state` for persistent data, `runtime` for sockets."""
 
     config: str
     state: str
@@ -53,7 +52,7 @@ SYSTEM = Places("/etc/taskd", "/var/lib/taskd", "/run/taskd")
 
 
 def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None) -> Places:
-    """The directories of the current user. Tests pass other arguments."""
+    """Return the current user's directories. The parameters are for tests."""
     if is_root is None:
         is_root = os.geteuid() == 0
     if is_root:
@@ -73,32 +72,32 @@ def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None
 
 
 def host_name() -> str:
-    """The name of this machine without its domain, which can change with the network."""
+    """Return the host name without its domain, which can change with the network."""
     return os.uname().nodename.partition(".")[0].replace("/", "-") or "localhost"
 
 
 def is_of_host(state: str) -> bool:
-    """Whether this is a user's state directory, which has the name of this machine."""
+    """Whether `state` is a user's state directory, which is named after this host."""
     return state.endswith(f"/taskd/{host_name()}")
 
 
 def config_file() -> str:
-    """The default path of the settings."""
+    """Return the default path of the configuration file."""
     return f"{places().config}/{CONFIG_NAME}"
 
 
 def key_file() -> str:
-    """The default path of the cluster key."""
+    """Return the default path of the cluster key."""
     return f"{places().config}/{KEY_NAME}"
 
 
 def secrets_directory() -> str:
-    """The default directory of a worker's secrets."""
+    """Return the default directory for a worker's secrets."""
     return f"{places().config}/secrets"
 
 
 def client_settings_file() -> str:
-    """The path of the settings of this user's clients. For root too it is in the home directory."""
+    """Return the path of this user's client settings. It is in the home directory, even for root."""
     if sys.platform == "win32":
         roaming = os.environ.get("APPDATA") or os.path.expanduser(r"~\AppData\Roaming")
         return os.path.join(roaming, "taskd", CLIENT_SETTINGS_NAME)
@@ -106,7 +105,7 @@ def client_settings_file() -> str:
 
 
 def cache_directory() -> str:
-    """The directory for data that this user's commands cache."""
+    """Return the cache directory for this user's commands."""
     if sys.platform == "win32":
         local = os.environ.get("LOCALAPPDATA") or os.path.expanduser(r"~\AppData\Local")
         return os.path.join(local, "taskd", "cache")
@@ -114,7 +113,7 @@ def cache_directory() -> str:
 
 
 def checked_socket_path(path: str) -> str:
-    """The absolute path of a socket. Raises ConfigError if it is too long for the kernel."""
+    """Return the absolute socket path. Raises ConfigError if it exceeds the kernel's length limit."""
     absolute = os.path.abspath(path)
     size = len(os.fsencode(absolute))
     if size > SOCKET_PATH_BYTES_MAX:
@@ -126,14 +125,17 @@ def checked_socket_path(path: str) -> str:
 
 
 def files_socket(socket: str) -> str:
-    """The socket for files of tasks, next to the daemon's socket: files.sock for taskd.sock."""
+    """Return the file server socket that belongs to a daemon socket, e.g. files.sock for taskd.sock."""
     directory, name = os.path.split(socket)
     return f"{directory}/files{name.removeprefix('taskd')}"
 
 
 def socket_candidates(explicit: str | None = None) -> list[str]:
-    """The sockets that a client tries, in this order: only the given one (`explicit`, else TASKD_SOCKET), or those of
-    the user's own daemons and then of the system's. Raises ConfigError for a path that cannot be a socket."""
+    """Return the sockets for a client to try, in order. Raises ConfigError for an invalid socket path.
+
+    If `explicit` or TASKD_SOCKET is set, that is the only candidate. Otherwise the user's daemons come before the
+    system's.
+    """
     given = explicit or os.environ.get(SOCKET_VARIABLE)
     if given:
         return [checked_socket_path(given)]
@@ -144,7 +146,7 @@ def socket_candidates(explicit: str | None = None) -> list[str]:
 
 
 def find_access(explicit: str | None = None, socket: str | None = None) -> str | None:
-    """The access file to use, if any: the given one, else TASKD_ACCESS if no socket is given. Raises ConfigError."""
+    """Return the access file to use, if any: `explicit`, or TASKD_ACCESS unless `socket` is set. Raises ConfigError."""
     if explicit or socket:
         return explicit
     if os.environ.get(SOCKET_VARIABLE) and os.environ.get(ACCESS_VARIABLE):
@@ -156,7 +158,7 @@ def find_access(explicit: str | None = None, socket: str | None = None) -> str |
 
 
 def find_socket(explicit: str | None = None) -> str:
-    """The first socket on which a daemon answers. Raises NoDaemon, which says where it looked and what to do."""
+    """Return the first socket that a daemon is listening on. Raises NoDaemon with the paths searched and advice."""
     is_given = explicit or os.environ.get(SOCKET_VARIABLE)  # On macOS, ssh can forward the socket of another machine.
     if sys.platform == "win32" or (sys.platform != "linux" and not is_given):
         raise NoDaemon(NEEDS_ACCESS)
@@ -174,7 +176,7 @@ def find_socket(explicit: str | None = None) -> str:
 
 
 def _no_daemon_error(candidates: list[str]) -> NoDaemon:
-    """The error if none of these sockets answers, with advice that fits this machine."""
+    """Build the error for when no daemon listens on any candidate socket, with advice specific to this machine."""
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
         missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing listens on it"
@@ -188,7 +190,7 @@ def _no_daemon_error(candidates: list[str]) -> NoDaemon:
 
 
 def _why_refused(path: str) -> str:
-    """The message for a socket that this user may not connect to, with advice on how to get access."""
+    """Explain that this user may not connect to the socket, and how to get access."""
     if os.path.dirname(path) == SYSTEM.runtime:
         from taskd.util.system.socket_group import advice_for  # noqa: PLC0415  # Windows has no groups.
 
@@ -201,7 +203,7 @@ def _why_refused(path: str) -> str:
 
 def answers(path: str) -> bool:
     """Whether a process listens on this socket. Raises PermissionError if this user may not connect."""
-    import socket  # noqa: PLC0415  # the configuration of the daemon needs the paths, but no sockets
+    import socket  # noqa: PLC0415 # the daemon configuration imports this module but needs no sockets
 
     if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
         return False
@@ -210,7 +212,7 @@ def answers(path: str) -> bool:
         try:
             probe.connect(path)
         except (BlockingIOError, TimeoutError):
-            return True  # The listener's queue of connections is full: the process is busy, not dead.
+            return True  # The listen backlog is full: the process is busy, not dead.
         except PermissionError:
             raise
         except OSError:
@@ -219,18 +221,18 @@ def answers(path: str) -> bool:
 
 
 def is_in_memory(path: str) -> bool:
-    """Whether a reboot deletes this path. Raises OSError."""
+    """Whether `path` is on a tmpfs and so does not survive a reboot. Raises OSError."""
     return mounts.type_of(os.stat(path).st_dev) == "tmpfs"
 
 
 def _xdg(environ: Mapping[str, str], name: str) -> str:
-    """A directory from the environment. Relative ones are invalid by the XDG specification."""
+    """Return the directory in an environment variable, or "" if it is unset or relative (invalid under XDG)."""
     value = environ.get(name, "")
     return value.rstrip("/") if value.startswith("/") else ""
 
 
 def _of_service(environ: Mapping[str, str], name: str) -> str:
-    """The first directory that systemd has made for this service; empty if there is none."""
+    """Return the first directory that systemd lists in the variable `name`, or "" if there is none."""
     return _xdg(environ, name).partition(":")[0]
 
 

@@ -1,4 +1,4 @@
-"""Files with secrets. Only their owner can read them, and they are written completely or not at all."""
+"""Reads and writes secret files, which are owner-only and written atomically."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from pathlib import Path
 from taskd.errors import ConfigError
 
 FILE_CHARS_MAX = 1 << 20
-LOCK_WAIT_S = 5.0  # Time to wait for the lock of `changing`, which is only held while a small file is written.
+LOCK_WAIT_S = 5.0  # `locked_for_update` is only held while a small file is written.
 
 
 def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
-    """The text of a file with secrets; None if it does not exist. Raises ConfigError, also if another user can read it
-    or has put it there. Windows has neither modes nor user ids, so there this is not checked.
+    """Read a secret file, or return None if it does not exist.
 
-    With `may_be_mounted`, a read-only file may have any mode and owner, if no other user of tasks can reach it.
+    Raises ConfigError if the file is unreadable, readable by other users, or owned by an untrusted user. Windows has no
+    modes or UIDs, so the checks are skipped there. With `may_be_mounted`, a read-only file may have any mode and owner
+    as long as tasks running as other users cannot reach it.
     """
     try:
         if sys.platform == "win32":
             with open(path, encoding="utf-8-sig") as file:
                 return file.read(FILE_CHARS_MAX)
-        # Without O_NONBLOCK, opening a named pipe would wait for a writer.
+        # Without O_NONBLOCK, opening a FIFO would block until it has a writer.
         with open(path, opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
@@ -51,21 +52,21 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
 
 
 def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
-    """Whether a file is read-only, as containers and systemd provide secrets, and is still safe from tasks."""
+    """Whether a file is a read-only secret, as provided by containers and systemd, that tasks cannot read."""
     is_trusted = status.st_uid in _trusted_uids(path.parent)
     is_read_only_by_mode = is_trusted and not status.st_mode & 0o222
     is_read_only = is_read_only_by_mode or os.statvfs(path).f_flag & os.ST_RDONLY
     if not is_read_only:
         return False
     if os.geteuid() != 0 and _is_in_container():
-        return True  # There the daemon cannot start tasks as another user.
+        return True  # In a container, an unprivileged daemon cannot start tasks as another user.
     is_behind_private_directory = any(_keeps_others_out(parent) for parent in path.resolve().parents)
     is_for_root_only = not status.st_mode & 0o004 and status.st_gid == 0
     return is_trusted and (is_behind_private_directory or is_for_root_only)
 
 
 def _keeps_others_out(directory: Path) -> bool:
-    """Whether nobody but root and this user can enter a directory."""
+    """Whether only root and this user can enter the directory."""
     status = directory.stat()
     others_may_enter = status.st_mode & (stat.S_IXGRP | stat.S_IXOTH)
     return not others_may_enter and status.st_uid in (0, os.geteuid())
@@ -77,14 +78,15 @@ def _is_in_container() -> bool:
 
 
 def _trusted_uids(directory: Path) -> set[int]:
-    """The users whose files are trusted: root, this user and, for root, the user of the service that owns the
-    directory."""
+    """Return the UIDs whose files are trusted: root, this user and, when running as root, the directory's owner."""
     return {0, os.geteuid()} | ({directory.stat().st_uid} if os.geteuid() == 0 else set())
 
 
 def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
-    """Write a file completely or not at all. By default only its owner can read it. Raises ConfigError if the file
-    exists with other content, unless `force`."""
+    """Write a file atomically, by default readable only by its owner.
+
+    Raises ConfigError if the file exists with different content, unless `force` is set.
+    """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -99,7 +101,7 @@ def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
             temporary.replace(path)
         else:
             try:
-                os.link(temporary, path)  # Fails if the file exists: two first schedulers must end with one key.
+                os.link(temporary, path)  # Fails if the file exists, so two racing schedulers end up with the same key.
             except FileExistsError:
                 there = read_private(path)
                 if there is None or there.strip() != text:
@@ -124,7 +126,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def _chown_to_directory_owner(file: int, directory: Path) -> None:
-    """If root creates a file in the directory of a service's user, make that user the file's owner."""
+    """When running as root, give a new file to the owner of its directory, such as the service user."""
     if os.geteuid() == 0:
         owner = directory.stat()
         os.fchown(file, owner.st_uid, owner.st_gid)
@@ -134,17 +136,17 @@ def _chown_to_directory_owner(file: int, directory: Path) -> None:
 
 
 def try_lock(path: Path) -> int | None:
-    """Lock a file, and write our process id and host name into it. Returns None if it is locked. Raises OSError.
+    """Lock a file and write our PID and host name to it. Return its descriptor, or None if it is already locked.
 
-    Only the owner can open the file. A lock on the directory could be taken by everybody who can list it. The file is
-    never removed, because then two processes could hold a lock with the same name.
+    Only the owner can open the file, whereas anyone who can list the directory could lock the directory. The file is
+    never removed, because two processes could then hold locks under the same name. Raises OSError.
     """
     import fcntl  # noqa: PLC0415  # Clients import this module on Windows too.
 
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        with contextlib.suppress(OSError):  # A full disk is harmless here: only people read the process id.
+        with contextlib.suppress(OSError):  # A full disk is harmless here: the PID is only informational.
             os.ftruncate(file, 0)
             os.write(file, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
         _chown_to_directory_owner(file, path.parent)
@@ -159,8 +161,10 @@ def try_lock(path: Path) -> int | None:
 
 @contextlib.contextmanager
 def changing(path: Path) -> Iterator[None]:
-    """Lets processes that read and change a file do so one after the other. Waits up to LOCK_WAIT_S, so do not use it
-    on an event loop. Creates the directory if it is missing. Raises ConfigError."""
+    """Hold a cross-process lock around a read-modify-write of `path`, creating its directory if needed.
+
+    Blocks for up to LOCK_TIMEOUT_S, so do not use this on an event loop. Raises ConfigError.
+    """
     deadline = time.monotonic() + LOCK_WAIT_S
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""Finds a program as a POSIX shell does, and explains why one cannot be started.
+"""Finds programs as a POSIX shell does, and explains exec failures.
 
-The exit codes are those of POSIX (Shell Command Language, 2.8.2). This module needs only the standard library, because
-the first process of a Slurm job has no more.
+Exit codes follow POSIX (Shell Command Language, 2.8.2). This module depends only on the standard library, because
+nothing else is available to the initial process of a Slurm job.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import stat
 import sys
 
 PYTHON_VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
-BUNDLED_PYTHON = "python"  # the directory of the Python in a bundle of taskd: see install/deploy/bundle.py
+BUNDLED_PYTHON = "python"  # the Python directory inside a taskd bundle: see install/deploy/bundle.py
 SHELL = "/bin/sh"
 NOT_EXECUTABLE_STATUS = 126
 NOT_FOUND_STATUS = 127
@@ -21,9 +21,9 @@ _HEAD_BYTES = 256  # Linux reads this much of a file to find its interpreter.
 
 
 def find_program(name: str, path: str) -> str | None:
-    """The file that a shell would try to run, or None. Relative paths start in the current directory.
+    """Return the file that a shell would try to run, or None. Relative paths are relative to the current directory.
 
-    A name without a slash is looked up in `path`. A file there that is not executable is only returned if no other is.
+    A name without a slash is searched for in `path`. A non-executable match is returned only if no match is executable.
     """
     if "/" in name:
         return name
@@ -38,13 +38,13 @@ def find_program(name: str, path: str) -> str | None:
 
 
 def is_shell_script(program: str) -> bool:
-    """Whether a shell would read this file itself, after the kernel has refused it as "Exec format error"."""
+    """Whether a shell would interpret this file itself after exec fails with "Exec format error"."""
     first_line = _head(program).partition(b"\n")[0]
     return os.access(program, os.R_OK) and b"\0" not in first_line
 
 
 def why_not_found(name: str, shown_path: str) -> str:
-    """The message for a name that `find_program` has not found."""
+    """Return the error message for a program that `find_program` did not find."""
     hint = f": for the file in the working directory, write ./{name}" if os.path.isfile(name) else ""
     if " " in name:
         hint = ": for a shell command line, use --shell"
@@ -52,7 +52,7 @@ def why_not_found(name: str, shown_path: str) -> str:
 
 
 def why_not_started(error: OSError, program: str, shown: str = "") -> str:
-    """The message for an error of execve(2). `program` is the path of the file, and `shown` a name to use instead."""
+    """Return the message for an execve(2) error. `display_name`, if given, is shown instead of the path `program`."""
     shown = shown or program
     if error.errno == errno.ENOENT and not os.path.exists(program):
         if os.path.islink(program):
@@ -63,17 +63,17 @@ def why_not_started(error: OSError, program: str, shown: str = "") -> str:
 
 
 def status_of(error: OSError) -> int:
-    """The exit code that a shell gives for an error of execve(2)."""
+    """Return the exit code that a shell reports for an execve(2) error."""
     return NOT_FOUND_STATUS if error.errno == errno.ENOENT else NOT_EXECUTABLE_STATUS
 
 
 def exit_code_of_status(status: int) -> int:
-    """The exit code that a shell gives for a process. A negative `status` is the signal that has ended it."""
+    """Convert a process status to a shell exit code. A negative `status` is the signal that killed the process."""
     return status if status >= 0 else 128 - status
 
 
 def is_on_noexec_disk(path: str) -> bool:
-    """Whether no program can run from the file system of this path. False if that is unknown."""
+    """Whether `path` is on a file system mounted with noexec. False if unknown."""
     try:
         return bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
     except OSError:
@@ -81,7 +81,7 @@ def is_on_noexec_disk(path: str) -> bool:
 
 
 def _cause(error: OSError, program: str) -> str:
-    """Explain an error of execve(2) in words that help the user more than the system's own message."""
+    """Explain an execve(2) error more helpfully than strerror does."""
     if error.errno == errno.E2BIG:
         return "its arguments and environment are too long for this system"
     if error.errno == errno.ENOEXEC:
@@ -121,7 +121,7 @@ def _missing_permission(program: str) -> str:
 
 
 def _interpreter(program: str) -> str:
-    """What the first line (#!) names; empty if there is no such line."""
+    """Return the interpreter in the shebang line, or "" if there is none."""
     first_line = _head(program).partition(b"\n")[0]
     if not first_line.startswith(b"#!"):
         return ""
@@ -129,8 +129,8 @@ def _interpreter(program: str) -> str:
 
 
 def _head(program: str) -> bytes:
-    """The first bytes of a regular file. Empty for other files, and after an error."""
-    if not os.path.isfile(program):  # Opening a named pipe would wait for ever.
+    """Return the first bytes of a regular file, or b"" for other files and on error."""
+    if not os.path.isfile(program):  # Opening a FIFO would block forever.
         return b""
     try:
         with open(program, "rb") as file:
@@ -140,10 +140,10 @@ def _head(program: str) -> bytes:
 
 
 def find_pythons(path: str) -> dict[str, str]:
-    """The first program in the directories of `path` for each version of Python, such as "3.11".
+    """Map each Python version, such as "3.11", to its first interpreter in `path`.
 
-    The Python of taskd's bundle comes last. Scripts are skipped, because version managers install them even for
-    versions that are missing.
+    The Python bundled with taskd is searched last. Scripts are skipped, because version managers install shims even for
+    versions that are not installed.
     """
     found: dict[str, str] = {}
     for directory in (*path.split(os.pathsep), f"{sys.prefix}/{BUNDLED_PYTHON}/bin"):

@@ -1,4 +1,4 @@
-"""Reads small text files that a machine may lack, such as those in /proc and /sys."""
+"""Reads small text files that may not exist, such as those in /proc and /sys."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def read_or_empty(path: Path) -> str:
-    """The text of a file, without white space around it. Empty if the file cannot be read."""
+    """Return a file's text, stripped of surrounding whitespace, or "" if it cannot be read."""
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

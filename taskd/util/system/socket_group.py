@@ -1,4 +1,4 @@
-"""The group whose members may use the socket of the system service, and the commands that add them."""
+"""The Unix group that grants access to the system service's socket, and the commands to join it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RESTART = "sudo systemctl restart taskd-tasks taskd@worker"
 
 
 def members() -> list[str]:
-    """The people in the group, without taskd's own accounts. Empty if there is no such group."""
+    """Return the group's members, excluding taskd's service accounts. Empty if the group does not exist."""
     try:
         users = grp.getgrnam(GROUP).gr_mem
     except KeyError:
@@ -30,7 +30,7 @@ def command_to_add(users: Iterable[str], group: str = GROUP) -> str:
 
 
 def advice_for(uid: int) -> str:
-    """Advice on how this user can get access to the service's socket, after a connection was denied."""
+    """Return advice for a user who was denied access to the service's socket."""
     try:
         user = pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -1,4 +1,4 @@
-"""Reads a file whose start was dropped with `linux.drop_before`."""
+"""Reads a file whose beginning was deallocated with `linux.punch_hole_before`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import os
 
 
 def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]:
-    """Read up to `bytes_max` from `offset`, skipping what was dropped. Returns the actual offset and the data.
+    """Read up to `bytes_max` from `offset`, skipping the leading hole. Return the actual offset and the data.
 
-    The dropped part is a hole, which reads as zeros. The file system is asked where the hole ends only if the data has
-    a zero byte, so a wrong answer cannot make us skip plain text. Raises OSError.
+    A hole reads as zeros. SEEK_DATA is only used if the data contains a zero byte, so a wrong result from the file
+    system cannot cause ordinary text to be skipped. Raises OSError.
     """
     while True:
         data = os.pread(descriptor, bytes_max, offset)
@@ -20,7 +20,7 @@ def read_kept(descriptor: int, offset: int, bytes_max: int) -> tuple[int, bytes]
 
 
 def _first_kept(descriptor: int) -> int:
-    """The offset at which the hole at the start of a file ends."""
+    """Return the offset at which the file's leading hole ends."""
     try:
         return os.lseek(descriptor, 0, os.SEEK_DATA)
     except OSError as error:

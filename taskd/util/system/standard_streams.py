@@ -1,8 +1,8 @@
-"""Makes stdout and stderr of a command line program safe to write to, whatever it has inherited.
+"""Makes a CLI's stdout and stderr safe to write to, regardless of what it inherited.
 
-This is also the one place that keeps control sequences of other users away from a terminal. Text and colours pass, and
-other control characters are escaped. That holds for pipes too, because they often end at a terminal. Only bytes that
-are written to `buffer` stay as they are: for those, there is TerminalFilter.
+This is also the single place that stops other users' control sequences from reaching a terminal. Text and colors pass
+through, and other control characters are escaped. Pipes are filtered too, because they often lead to a terminal. Bytes
+written directly to `buffer` are not filtered: use TerminalFilter for those.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ import select
 import sys
 from typing import Any, TextIO
 
-# Longer than any colour sequence. This limits the text that is held back.
+# Longer than any color sequence. Limits how much text is held back.
 _PARAMETERS_CHARS_MAX = 64
 _PARAMETERS = rf"[0-9;:]{{0,{_PARAMETERS_CHARS_MAX}}}"
 
-# Harmless: colours (SGR), erasing a line, tab, line feed, carriage return and backspace. C1 controls are escaped too,
-# because they are short forms of control sequences. Bytes that are not UTF-8 have been escaped before.
+# Harmless: colors (SGR), erase line, tab, line feed, carriage return and backspace. C1 controls are escaped too,
+# because they are short forms of control sequences. Invalid UTF-8 has already been escaped.
 _CONTROL = re.compile(rf"(?P<harmless>\x1b\[{_PARAMETERS}[mK])|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 _BEGUN = re.compile(rf"\x1b(?:\[{_PARAMETERS})?")
-_VIRTUAL_TERMINAL_PROCESSING = 4  # The mode in which a console of Windows understands colour sequences.
+_VIRTUAL_TERMINAL_PROCESSING = 4  # The Windows console mode that enables color sequences.
 
 
 def prepare_standard_streams() -> None:
-    """After this, a write is complete or raises OSError, and control sequences in text are escaped.
+    """Replace stdout and stderr with streams that escape control sequences and write fully or raise OSError.
 
-    Python's own streams lose bytes: with PYTHONUNBUFFERED after a short write, and on a pipe that does not block.
+    Python's default streams lose bytes on a non-blocking pipe, and after a short write with PYTHONUNBUFFERED.
     """
-    if sys.stdout is None:  # stdout was closed. Writes must fail, and no socket may get its descriptor.
+    if sys.stdout is None:  # stdout was closed. Writes must fail, and a socket must not reuse its descriptor.
         _open_null_device(1, os.O_RDONLY)
     if sys.stderr is None:
         _open_null_device(2, os.O_WRONLY)
@@ -41,25 +41,25 @@ def prepare_standard_streams() -> None:
 
 
 def discard(stream: TextIO) -> None:
-    """Drop the buffer of a stream that has failed, and all that follows. Otherwise it would fail again at exit."""
+    """Redirect a failed stream to the null device, so that flushing it at exit does not fail again."""
     _open_null_device(stream.fileno(), os.O_WRONLY)
 
 
 def unescaped(stream: TextIO) -> TextIO:
-    """A stream to the same file that does not escape. The caller must escape all text from other users."""
+    """Return a non-escaping stream for the same file. The caller must escape all text from other users."""
     stream.flush()
     return io.TextIOWrapper(_writer(stream.fileno()), encoding=stream.encoding, errors=stream.errors)
 
 
 class TerminalFilter:
-    """Filters one stream of bytes that arrives in any pieces. The result is UTF-8 text."""
+    """Escapes control characters in a byte stream that arrives in arbitrary chunks. The output is UTF-8."""
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
-        self._partial_sequence = ""  # the start of a control sequence whose end has not arrived
+        self._partial_sequence = ""  # an incomplete control sequence from the previous chunk
 
     def feed(self, data: bytes) -> bytes:
-        """Take in bytes and return what can be printed. An incomplete sequence or character is held back."""
+        """Filter a chunk and return the printable bytes. An incomplete sequence or character is held back."""
         text = self._partial_sequence + self._decoder.decode(data)
         begin = text.rfind("\x1b")
         is_begun = begin >= 0 and _BEGUN.fullmatch(text, begin) is not None
@@ -67,14 +67,14 @@ class TerminalFilter:
         return _escaped(text[:begin] if is_begun else text).encode()
 
     def end(self) -> bytes:
-        """Return the text that was held back, because no more bytes follow."""
+        """Return any held-back text at the end of the stream."""
         text = self._partial_sequence + self._decoder.decode(b"", final=True)
         self._partial_sequence = ""
         return _escaped(text).encode()
 
 
 def _escaped(text: str) -> str:
-    """Replace control characters with visible hex escapes, except harmless ones such as colours and line feeds."""
+    """Replace control characters with visible hex escapes, except harmless ones such as colors and line feeds."""
 
     def escape(found: re.Match[str]) -> str:
         if found["harmless"]:
@@ -85,7 +85,7 @@ def _escaped(text: str) -> str:
 
 
 def _open_null_device(number: int, flags: int) -> None:
-    """Make the descriptor `number` refer to the null device."""
+    """Point `descriptor` at the null device."""
     opened = os.open(os.devnull, flags)
     if opened != number:
         os.dup2(opened, number)
@@ -93,24 +93,24 @@ def _open_null_device(number: int, flags: int) -> None:
 
 
 def _text_stream(number: int, old: Any) -> TextIO:
-    """A stream for the descriptor `number` that escapes control characters. It replaces `old`, which may be None."""
+    """Create an escaping text stream for `descriptor` to replace `original`, which may be None."""
     encoding = old.encoding if old else "utf-8"
     if sys.platform == "win32":
         encoding = "utf-8"  # For pipes, Python would use a code page, which is wrong for JSON.
         _enable_colours(number)
-        number = os.dup(number)  # Click would write to a console on descriptor 1 or 2 itself, without escaping.
+        number = os.dup(number)  # For a console on descriptor 1 or 2, Click would write directly and bypass escaping.
     return _EscapingStream(
         _writer(number),
-        # Click would replace an ASCII stream by one of its own with UTF-8, which escapes nothing.
+        # Click would replace an ASCII stream with a UTF-8 stream that escapes nothing.
         encoding="utf-8" if codecs.lookup(encoding).name == "ascii" else encoding,
-        errors="backslashreplace",  # The encoding of the locale may lack characters of task names.
-        newline="\n",  # The output is the same on all systems.
+        errors="backslashreplace",  # The locale's encoding may not cover all characters in task names.
+        newline="\n",  # Same output on all platforms.
         line_buffering=old is None or old.line_buffering or old.write_through,
     )
 
 
 def _enable_colours(number: int) -> None:
-    """Let a console of Windows show colours. Otherwise it prints their control sequences as text."""
+    """Enable colors on a Windows console, which would otherwise print the control sequences literally."""
     if sys.platform == "win32" and os.isatty(number):
         import ctypes  # noqa: PLC0415  # only needed on Windows
         import msvcrt  # noqa: PLC0415  # only exists on Windows
@@ -122,7 +122,7 @@ def _enable_colours(number: int) -> None:
 
 
 def _writer(number: int) -> io.BufferedWriter:
-    """A buffered writer that waits while a pipe is full, and never closes the descriptor `number`."""
+    """Return a buffered writer that blocks while a pipe is full and never closes `descriptor`."""
     if sys.platform == "win32" and os.isatty(number):
         return open(number, "wb", closefd=False)  # For a console, `open` converts UTF-8 to what Windows needs.
     return io.BufferedWriter(_BlockingFile(number, "w", closefd=False))
@@ -142,7 +142,7 @@ class _BlockingFile(io.FileIO):
             try:
                 written: int | None = super().write(data)
             except OSError as error:
-                if sys.platform == "win32" and error.errno == errno.EINVAL:  # The reader has closed the pipe.
+                if sys.platform == "win32" and error.errno == errno.EINVAL:  # The reader closed the pipe.
                     raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from None
                 raise
             if written is not None:

@@ -1,11 +1,11 @@
-"""Starts processes of taskd itself: with Python, or with the self-contained executable if this is one.
+"""Starts taskd's internal processes, using either Python or the self-contained executable.
 
-The executable (packaging/binary) contains no separate interpreter: `sys.executable` is taskd. `taskd --internal-process
-PROGRAM ARGUMENT...` starts one of its internal programs.
+The executable (packaging/binary) has no separate interpreter: `sys.executable` is taskd itself, and `taskd
+--internal-process PROGRAM ARGUMENT...` starts an internal program.
 
-The loader of the executable sets environment variables with the paths of its libraries and of its unpacked files. Our
-own processes need them, so that they do not unpack everything again. Tasks must not have them, because /bin/ls would
-load our libraries. So they are removed from the environment at once.
+The executable's loader sets environment variables with the paths of its libraries and unpacked files. Internal
+processes need them to avoid unpacking everything again. Tasks must not inherit them, or even /bin/ls would load our
+libraries, so they are removed from the environment at startup.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _LOADER_PREFIX = "_PYI_"
 _LIBRARIES = "LD_LIBRARY_PATH"
 _LIBRARIES_BEFORE = "LD_LIBRARY_PATH_ORIG"  # The loader saves the original LD_LIBRARY_PATH here.
 
-# The code that starts an internal program. `python -m` is not used, because processes that `multiprocessing` starts for
-# a handler would then load this program again. The package's directory is added at the end of the path, so that files
-# next to the package do not hide Python's own modules.
+# Starts an internal program. `python -m` is avoided because processes that a handler spawns with `multiprocessing`
+# would reload the program. The package's directory goes at the end of sys.path so that its sibling files do not shadow
+# the standard library.
 _START = (
     "import sys; sys.path.append(sys.argv.pop(1)); "
     "from importlib import import_module; import_module(sys.argv.pop(1)).main(sys.argv[1:])"
@@ -49,27 +49,27 @@ _loader_variables: dict[str, str] = {}
 
 
 def is_self_contained() -> bool:
-    """Whether this is the executable that needs no installed Python."""
+    """Whether this is the self-contained executable, which needs no installed Python."""
     return bool(getattr(sys, "frozen", False))
 
 
-# Where this taskd is installed. The modules of the one-file executable do not tell, because it unpacks them to a new
-# place each time. Resolved at the start, because an upgrade can change the links on the way.
+# Where this taskd is installed. The one-file executable's module paths are no use, because it unpacks to a new location
+# each time. Resolved at startup, because an upgrade can change symlinks along the path.
 INSTALLED_PATH = os.path.realpath(sys.executable if is_self_contained() else Path(__file__).parents[2])
 
 
 def command(program: str, *arguments: object) -> list[str]:
-    """The command that starts one of PROGRAMS."""
+    """Return the command that starts one of PROGRAMS."""
     rest = [str(argument) for argument in arguments]
     if is_self_contained():
         return [sys.executable, INTERNAL_OPTION, program, *rest]
     start = _START
     if program in ("slurm", "slurm-job"):
-        # These have the environment of a task or of a user, so -I ignores variables such as PYTHONPATH. -S saves a
-        # third of their start: they need no installed packages.
+        # These run in a task's or user's environment, so -I ignores variables such as PYTHONPATH. They need no
+        # installed packages, and -S cuts their startup time by a third.
         options = ["-I", "-S"]
     elif sys.flags.no_site and program != "handlers":
-        # This process is isolated, and so are its programs. Only the packages of handlers may need `.pth` files.
+        # This process is isolated, so its subprograms are too. Only handlers' packages may need `.pth` files.
         options = ["-I", "-S"]
         start = f"import sys; sys.path[:] = {sys.path!r}; sys.prefix = sys.exec_prefix = {sys.prefix!r}; {_START}"
     else:
@@ -78,23 +78,23 @@ def command(program: str, *arguments: object) -> list[str]:
 
 
 def isolated_command() -> list[str]:
-    """The command that starts this Python's taskd without `.pth` files: see taskd/isolated.py."""
+    """Return the command that starts taskd with this Python but without `.pth` files: see taskd/isolated.py."""
     return [own_python(), "-I", "-S", str(Path(__file__).parents[2] / "isolated.py")]
 
 
 def own_python() -> str:
-    """The path of this Python. A virtual environment has several names for it, and this is always the same one."""
+    """Return a stable path for this interpreter, which has several names in a virtual environment."""
     usual = Path(sys.prefix, "bin/python")
     return str(usual) if sys.prefix != sys.base_prefix and usual.exists() else sys.executable
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
-    """The environment for an internal program: `base`, plus the variables that the loader of the executable needs."""
+    """Return `base` plus the loader variables that an internal program needs."""
     return {**base, **_loader_variables}
 
 
 def take_loader_variables(environ: MutableMapping[str, str]) -> None:
-    """Remove the variables of the loader from the environment, and keep them for `environment`."""
+    """Remove the loader's variables from `environ` and save them for `environment`."""
     for name in [name for name in environ if name.startswith(_LOADER_PREFIX)]:
         _loader_variables[name] = environ.pop(name)
     if _LIBRARIES in environ:
@@ -106,10 +106,10 @@ def take_loader_variables(environ: MutableMapping[str, str]) -> None:
 def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
     """Tie this process to the loader of the one-file executable.
 
-    The loader stays as our parent, forwards signals, and removes the unpacked files at the end. If it is killed, this
-    process must stop too. And the service manager's watchdog names the loader, so we put our own process id there.
+    The loader remains our parent, forwards signals, and removes the unpacked files on exit. If it is killed, this
+    process must stop too. WATCHDOG_PID refers to the loader, so it is changed to our PID.
     """
-    from taskd.util.system import linux  # noqa: PLC0415  # The command line imports this module on macOS and Windows too.
+    from taskd.util.system import linux  # noqa: PLC0415 # The CLI also imports this module on macOS and Windows.
 
     with contextlib.suppress(OSError):  # A sandbox may forbid the call.
         linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -118,7 +118,7 @@ def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
 
 
 def own_command() -> list[str]:
-    """The command that starts this program: its executable, or Python with the module."""
+    """Return the command that starts taskd: the self-contained executable, or `python -m taskd`."""
     if not is_self_contained():
         return [sys.executable, "-P", "-m", "taskd"]
     import shutil  # noqa: PLC0415  # Every command imports this module, and few need shutil.

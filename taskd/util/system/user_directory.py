@@ -1,6 +1,7 @@
-"""Looks up users and groups for an event loop. The answers may come from a server, such as LDAP, that hangs.
+"""Async user and group lookups that tolerate a hung directory service such as LDAP.
 
-An old answer is then used whatever its age. Access rarely depends on it: the kernel reports the groups of a caller.
+During a hang, cached results of any age are used. Access control rarely depends on them, because the kernel reports a
+caller's groups.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from taskd.util.formats.problem import Problem
 from taskd.util.system import linux
 from taskd.util.system.own_thread import in_own_thread
 
-KNOWN_FOR_S = 10.0  # An answer is used for this long, so that a connection usually needs no look-up.
+KNOWN_FOR_S = 10.0  # Long enough that most connections need no lookup.
 ANSWERS_MAX = 4096
 ANSWER_S_MAX = 5.0
-LOOK_UPS_MAX = 32  # Each look-up has a thread, so that a local user is found while another look-up waits for a server.
+LOOK_UPS_MAX = 32  # Each lookup gets a thread, so that local users resolve while another lookup waits for a server.
 HANGS = "the user directory service (for example LDAP) does not answer"
 
 Found = TypeVar("Found")
@@ -38,10 +39,10 @@ class _LookUp(NamedTuple):
 
 
 class UserDirectory:
-    """The users and groups of this machine. While look-ups hang or fail, the last answers stay in use.
+    """Cached lookups of this machine's users and groups. Serves stale results while lookups hang or fail.
 
-    Each method returns within ANSWER_S_MAX. Without an earlier answer, it then raises DirectoryHangs, or OSError if
-    the look-up fails.
+    Every method returns within LOOKUP_TIMEOUT_S. With no cached result, it raises DirectoryHangs on timeout, or OSError
+    if the lookup fails.
     """
 
     def __init__(self) -> None:
@@ -49,31 +50,32 @@ class UserDirectory:
         self._running: dict[_Question, _LookUp] = {}
 
     async def user_name(self, uid: int) -> str:
-        """The name of a user, or the number if there is none: a container may have no list of users."""
+        """Return a user's name, or the UID as a string if it has none, as can happen in a container."""
         return "root" if uid == 0 else await self._look_up(_user_name, uid)
 
     async def has_user(self, name: str) -> bool:
         return await self._look_up(_has_user, name)
 
     async def group_id(self, name: str) -> int | None:
-        """The id of a group, None if it does not exist."""
+        """Return a group's ID, or None if the group does not exist."""
         return await self._look_up(group_id, name) if name else None
 
     async def groups_of(self, user: str, gid: int) -> list[int]:
-        """The ids of the groups of a user, including `gid`."""
+        """Return a user's group IDs, including `gid`."""
         return await self._look_up(linux.group_list, user, gid)
 
     def problems(self) -> list[Problem]:
-        """The problem to report while a look-up is overdue."""
+        """Report a problem while any lookup is past its deadline."""
         if all(monotonic() < look_up.overdue_at for look_up in self._running.values()):
             return []
         text = f"{HANGS}, so users who have not used taskd here lately are refused"
         return [Problem("user_directory", text, "check that server, and try there: getent passwd; getent group")]
 
     async def _look_up(self, find: Callable[..., Found], *arguments: Hashable) -> Found:
-        """Return `find(*arguments)`, from the cache if that answer is recent, and otherwise from a thread.
+        """Return `find(*arguments)` from the cache if it is fresh, or else by calling it in a thread.
 
-        Callers with the same question share one thread. If it hangs or fails, an older answer is used if there is one.
+        Concurrent identical queries share one thread. If the lookup hangs or fails, fall back to a stale result, if
+        any.
         """
         question = (find, *arguments)
         answer = self._answers.get(question)
@@ -88,8 +90,10 @@ class UserDirectory:
         return value
 
     async def _wait_for_answer(self, look_up: _LookUp, fallback: _Answer | None) -> _Answer | None:
-        """The answer of a look-up, or `fallback` if it is overdue or fails. Without a fallback, its error is raised."""
-        # Once one look-up is overdue, a caller with an earlier answer does not wait for another.
+        """Return the lookup's result, or `fallback` if it times out or fails. Errors propagate if there is no
+        fallback.
+        """
+        # Once any lookup has timed out, callers with a stale result do not wait.
         uses_fallback = fallback is not None and self.problems()
         wait_s = 0.0 if uses_fallback else look_up.overdue_at - monotonic()
         await asyncio.wait([look_up.future], timeout=max(0.0, wait_s))
@@ -100,7 +104,7 @@ class UserDirectory:
         return _Answer(look_up.future.result(), monotonic())
 
     def _start(self, question: _Question, call: Callable[[], object]) -> None:
-        """Start a look-up in its own thread. Its answer is cached when it arrives, even if no caller waits any more."""
+        """Start a lookup in a new thread. The result is cached even if no caller is still waiting."""
 
         def on_done(future: asyncio.Future[Any]) -> None:
             del self._running[question]
@@ -116,7 +120,7 @@ class UserDirectory:
 
 
 def group_id(name: str) -> int | None:
-    """The id of a group, None if it does not exist. Blocks while the directory hangs."""
+    """Return a group's ID, or None if the group does not exist. Blocks if the directory service hangs."""
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:

@@ -1,8 +1,8 @@
-"""The pool of system users for tasks, as Nix has one for builds: which user is lent to which owner.
+"""Tracks which pooled system user is leased to which task owner. The pool works like Nix's build users.
 
-The supervisor of the service lends a user to each pair of owner and origin, and an administrator frees it. A lent user
-has a directory here, with its lease and its home. Only root can change a lease, and daemons read it to know whose task
-connects to their socket. See docs/decisions/0029-task-isolation.md.
+The service's supervisor leases one user to each (owner, origin) pair, and an administrator frees it. Each leased user
+has a directory that holds its lease and home. Only root can change a lease; daemons read it to identify whose task is
+connecting to their socket. See docs/decisions/0029-task-isolation.md.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import NamedTuple
 from taskd.util.system.private_files import sync_directory
 
 DIRECTORY = "/var/lib/taskd-tasks/users"
-NAMES = tuple(f"taskd-task-{number:02}" for number in range(1, 65))  # systemd/sysusers.conf makes them.
-# Pool users that can be lent to the origin "worker". A worker key can invent owners, and must not use up the pool.
+NAMES = tuple(f"taskd-task-{number:02}" for number in range(1, 65))  # Created by systemd/sysusers.conf.
+# A worker key can invent owners, so leases with origin "worker" must not be able to exhaust the pool.
 FROM_WORKERS_MAX = 48
 
 
@@ -29,13 +29,12 @@ class Lease(NamedTuple):
 
 
 class Leases:
-    """The leases in one directory. Methods raise OSError."""
+    """The leases stored in one directory. Methods raise OSError."""
 
     def __init__(self, directory: str = DIRECTORY) -> None:
         self.directory = directory
 
     def of(self, user: str) -> Lease | None:
-        """The lease of a user; None if it has none."""
         try:
             with open(self._lease_path(user), encoding="utf-8") as file:
                 return Lease(**json.load(file))
@@ -43,23 +42,22 @@ class Leases:
             return None
 
     def all(self) -> dict[str, Lease]:
-        """All leases, by user."""
+        """Return all leases, keyed by user."""
         return {user: lease for user in NAMES if (lease := self.of(user)) is not None}
 
     def is_free(self, user: str) -> bool:
-        """Whether a user can be lent: it has no lease, and nothing is left of an earlier one."""
+        """Whether a user can be leased: it has no lease and no files left from an earlier one."""
         return not os.path.lexists(self.directory_of(user))
 
     def directory_of(self, user: str) -> str:
-        """The directory with the lease and the home of a user."""
+        """Return the directory that holds a user's lease and home."""
         return f"{self.directory}/{user}"
 
     def home_of(self, user: str) -> str:
-        """The home directory of a lent user."""
         return f"{self.directory_of(user)}/home"
 
     def lend(self, user: str, uid: int, gid: int, lease: Lease) -> None:
-        """Give a free user an empty home and a lease, durably."""
+        """Durably create a lease and an empty home directory for a free user."""
         os.makedirs(self.directory_of(user), 0o755)
         os.mkdir(self.home_of(user), 0o700)
         os.chown(self.home_of(user), uid, gid)
@@ -71,7 +69,7 @@ class Leases:
         sync_directory(Path(self.directory))
 
     def end(self, user: str) -> None:
-        """Remove the lease. The user is free when its directory is gone too."""
+        """Remove the lease. The user becomes free once its directory is removed too."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._lease_path(user))
 

@@ -1,4 +1,4 @@
-"""Finds the program uv, which resolves and installs the packages of projects. It is installed with taskd."""
+"""Locates and configures uv, which is installed with taskd and resolves and installs project dependencies."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 
 from taskd.errors import InvalidRequest
 
-# uv looks for these names in its working directory and in all directories above. Each can make it run a program.
+# uv searches its working directory and all ancestors for these files. Each one can make it run a program.
 _FOUND_UPWARDS = ("uv.toml", "pyproject.toml", ".python-version", ".python-versions", ".venv", "pyvenv.cfg")
-SYSTEM_CERTIFICATES = ("/etc/ssl/certs/*", "/etc/ssl/*.pem", "/etc/pki/tls/certs/*")  # patterns, for Linux
+SYSTEM_CERTIFICATES = ("/etc/ssl/certs/*", "/etc/ssl/*.pem", "/etc/pki/tls/certs/*")  # glob patterns, for Linux
 
 
 def uv_variables() -> dict[str, str]:
-    """The environment variables with which taskd runs uv."""
+    """Return the environment variables that taskd sets for uv."""
     variables = {"UV_NO_PROGRESS": "1", "NO_COLOR": "1"}
-    # uv trusts only its own list of certificates by default. Indexes and proxies in a LAN are signed by others.
-    # If uv is told to use those of a system that has none, it fails, even when it needs no network.
+    # By default uv trusts only its bundled certificates, but LAN indexes and proxies use other CAs. If told to use
+    # system certificates on a system that has none, uv fails even when it needs no network.
     if sys.platform != "linux" or any(map(glob.glob, SYSTEM_CERTIFICATES)):
         variables["UV_SYSTEM_CERTS"] = "1"
     return variables
@@ -39,15 +39,15 @@ def uv_config_files(variables: Mapping[str, str]) -> list[Path]:
 
 
 def user_config_directory(variables: Mapping[str, str]) -> Path:
-    """Return the directory below which uv and pip keep a user's configuration, given their environment."""
+    """Return the base directory of uv's and pip's per-user configuration, given their environment."""
     home = Path(variables.get("HOME") or os.path.expanduser("~"))
     return Path(variables.get("APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME") or home / ".config")
 
 
 def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:
-    """Raise InvalidRequest if uv, started in `directory` with these input files, could obey a file of another user.
+    """Raise InvalidRequest if uv, run in `directory` with these inputs, could be influenced by another user's file.
 
-    The files of this user, of root and of `owner_uid` are trusted. On Windows all files are.
+    Files owned by this user, root or `owner_uid` are trusted. On Windows, all files are trusted.
     """
     if sys.platform == "win32":
         return
@@ -65,7 +65,7 @@ def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path]
 
 
 def find_uv() -> str:
-    """The path of uv. Raises FileNotFoundError."""
+    """Return the path of the uv executable. Raises FileNotFoundError."""
     if unpacked := getattr(sys, "_MEIPASS", ""):  # This is the self-contained executable.
         return os.path.join(unpacked, "uv")
     try:
