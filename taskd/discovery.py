@@ -192,7 +192,7 @@ class Discovery:
                     self._problem = str(error)
                     self._log(
                         "warning",
-                        "mDNS does not work; only schedulers named in [network] join are found",
+                        "mDNS is not working; only schedulers listed in [network] join will be found",
                         reason=str(error),
                     )
                 await asyncio.sleep(retry_s)
@@ -215,7 +215,7 @@ class Discovery:
                 await zeroconf.async_register_service(self._announcement(addresses), cooperating_responders=True)
             if self._problem:
                 self._problem = ""
-                self._log("info", "mDNS works again")
+                self._log("info", "mDNS is working again")
             await self._until_changed(zeroconf.zeroconf, in_use)
         finally:
             for task in self._resolving:
@@ -249,7 +249,7 @@ class Discovery:
         while True:
             await asyncio.sleep(GUARD_S)
             if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
-                raise OSError("the LAN is flooded with mDNS announcements: they are ignored for a while")
+                raise OSError("the LAN is flooded with mDNS announcements: ignoring them for a while")
             records.count = 0
             if self._fingerprints() != fingerprints:
                 return
@@ -261,7 +261,7 @@ class Discovery:
             if now - rescanned_at >= RESCAN_S:
                 rescanned_at = now
                 if _addresses_in_use(self._interfaces) != in_use:
-                    self._log("info", "the machine's addresses or interfaces have changed")
+                    self._log("info", "local addresses or interfaces changed")
                     return
 
     def _announcement(self, addresses: list[str]) -> ServiceInfo:
@@ -369,9 +369,9 @@ class Discovery:
         self._logged_as_ignored.add(address)
         self._log(
             "info" if has_other_address else "warning",
-            "an announced address is ignored, because it is outside this machine's networks",
+            "ignoring an announced address outside this machine's networks",
             address=address,
-            advice="if this scheduler is yours and is not found, name it with --join or in [network] join",
+            advice="if this is your scheduler and it is not found, specify it with --join or in [network] join",
         )
 
 

@@ -113,7 +113,7 @@ class Ambiguous(TaskdError):
 
     code = "ambiguous"
     status = 409
-    default_advice = "give more of the id"
+    default_advice = "specify more of the ID"
 
 
 class Conflict(TaskdError):
@@ -136,10 +136,10 @@ class FilesMissing(Conflict):
 
     def __init__(self, archives: Sequence[str]) -> None:
         """`details["archives"]` lists the archives to upload."""
-        problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
+        problem = f"the leader is missing files for this task: {short_list(archives, 1)}"
         super().__init__(
             problem,
-            advice="sent files are deleted after finished_age_max, and by `taskd clean`: send them again",
+            advice="uploaded files are deleted after finished_age_max or by `taskd clean`: upload them again",
             details={"archives": list(archives)},
         )
 
@@ -171,7 +171,7 @@ class RateLimited(TaskdError):
 
     code = "rate_limited"
     status = 429
-    default_advice = "submit many tasks in one request, and slow down"
+    default_advice = "reduce the request rate, or submit tasks in batches"
 
 
 class NoLeader(TaskdError):
@@ -192,7 +192,7 @@ class Unavailable(TaskdError):
 class Stopping(Unavailable):
     """This daemon is stopping."""
 
-    default_advice = "ask again"
+    default_advice = "try again"
 
 
 class DiskHangs(Unavailable):

@@ -47,7 +47,7 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
     except msgspec.DecodeError as error:
         raise InvalidRequest(f"the body is not JSON: {error}" if body else "the request needs a body") from None
     except UnicodeDecodeError as error:
-        raise InvalidRequest(f"the body is not UTF-8, from byte {error.start} on") from None
+        raise InvalidRequest(f"the body is not UTF-8: invalid byte at offset {error.start}") from None
     except RecursionError:
         raise InvalidRequest("the body is nested too deeply") from None
 
@@ -112,7 +112,7 @@ def split_list(body: bytes) -> list[msgspec.Raw]:
         return [msgspec.Raw(body)]
     # Counting commas is fast, and a list with fewer commas cannot be too long.
     if body.count(b",") >= TASKS_MAX and not has_at_most(TASKS_MAX, body):
-        raise TooLarge(f"one request takes at most {TASKS_MAX} tasks")
+        raise TooLarge(f"a request may contain at most {TASKS_MAX} tasks")
     parts = decode(_list, body)
     if not parts:
         raise InvalidRequest("the list of tasks is empty")

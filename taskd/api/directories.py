@@ -107,7 +107,7 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
-        raise Conflict(f"this is a sweep: name one of its tasks, as in {short_id(row.id)}.NUMBER")
+        raise Conflict(f"this is a sweep: specify one of its tasks, as in {short_id(row.id)}.NUMBER")
     return row
 
 
@@ -132,25 +132,25 @@ def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
     worker = service.cluster.node_name(place.attempt.worker)
     left = place.left_files
     if left is not None and left.is_lost:
-        return DirectoryGone(f"{worker} had no room to keep the directory of the task")
+        return DirectoryGone(f"{worker} did not have enough disk space to keep the task's directory")
     if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
         # Only attempts with `resume` have an origin.
-        return DirectoryGone(f"{worker} has removed the directory of this attempt, or passed it on to a later attempt")
+        return DirectoryGone(f"{worker} removed this attempt's directory, or handed it over to a later attempt")
     if left is not None:
         return DirectoryGone(
-            f"the directory of the task is no longer on {worker}. A worker deletes a directory only for `taskd clean`, "
-            f"when its disk needs the room, or above {KEPT_PER_WORKER_MAX:,} directories"
+            f"the task's directory is no longer on {worker}. A worker deletes a directory only for `taskd clean`, "
+            f"when it is low on disk space, or when it has more than {KEPT_PER_WORKER_MAX:,} directories"
         )
     if place.attempt.outcome is Outcome.SPAWN_FAILED:
-        return DirectoryGone(f"the command of the task could not be started on {worker}, so it has left no files")
+        return DirectoryGone(f"the task's command could not be started on {worker}, so it left no files")
     if place.shared_directory and place.attempt.outcome is not Outcome.LOST:
         return DirectoryGone(
-            f"the task has no private directory: its files are in {place.shared_directory} on {worker}"
+            f"the task has no scratch directory: its files are in {place.shared_directory} on {worker}"
         )
     if place.attempt.outcome is None:
-        return DirectoryGone(f"the command of the task has not started yet on {worker}")
+        return DirectoryGone(f"the task's command has not started yet on {worker}")
     if place.attempt.outcome is Outcome.OK:
-        return DirectoryGone(f"the task has left no files on {worker}")
+        return DirectoryGone(f"the task left no files on {worker}")
     return DirectoryGone(f"{worker} does not have the task's directory")
 
 
@@ -190,4 +190,4 @@ async def ask_worker(worker: int, query: DirectoryQuery, kind: type[Kind], servi
         return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)
     except (Unavailable, ValueError, RecursionError) as error:
         name = service.cluster.node_name(worker)
-        raise WorkerUnreachable(f"the directory of the task is on {name}, and cannot be read: {error}") from None
+        raise WorkerUnreachable(f"the task's directory is on {name} and cannot be read: {error}") from None

@@ -54,7 +54,7 @@ async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, 
         if route.by_leader and not is_relayed:
             return await _answer_leader_route(route, request, service)
         if route.by_leader and not service.node.leads:
-            raise NoLeader("leadership has just changed", advice="try again")
+            raise NoLeader("the leader just changed", advice="try again")
         return await _answer_locally(route, request, service)
     except Stopping as error:
         # NoLeader makes the relaying node try the next leader.
@@ -95,7 +95,7 @@ async def _answer_leader_route(route: Route, request: ApiRequest, service: Servi
             raise
     size = len(request.path) + len(urlencode(request.query)) + 1
     if size > TARGET_CHARS_MAX:
-        raise TooLarge(f"the path and query have {size} characters; {TARGET_CHARS_MAX} are allowed")
+        raise TooLarge(f"the path and query have {size} characters; the limit is {TARGET_CHARS_MAX}")
     return await service.node.relay(request)
 
 
@@ -156,7 +156,7 @@ def error_response(error: TaskdError) -> ApiResponse:
 def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
     """Raise Forbidden if the caller may not use this route, or InvalidRequest for an unexpected body or query field."""
     if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster.
-        raise Forbidden("a request must name its user")
+        raise Forbidden("a request must identify its user")
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
         # A well-behaved node never relays this request, so the sender is trying to exceed its key's privileges.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
@@ -165,12 +165,14 @@ def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> No
     if route.changes and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"
         raise Forbidden(
-            f"this token may only read; `taskd token create NAME --role {role}` creates a token that may do this"
+            f"this token may only read; `taskd token create NAME --role {role}` creates a token with this permission"
         )
     if route.needs_admin and not request.caller.is_admin:
         raise Forbidden()
     if route.refuses_tasks and request.caller.is_task:
-        raise Forbidden("a task may not add, change, pause or resume a schedule: do that from a login, or with a token")
+        raise Forbidden(
+            "a task may not add, change, pause or resume a schedule: do that from a login session or with a token"
+        )
     if route.body is None and request.body.strip() not in _EMPTY_BODIES:
         raise InvalidRequest(f"{route.method} {route.path} takes no body")
     for name in request.query:

@@ -9,7 +9,7 @@ from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 _TYPES = {
     "str": "text",
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a number",
     "bool": "true or false",
     "null": "null",
@@ -22,9 +22,9 @@ _PATTERNS = {  # Descriptions of the regular expressions in tasks.py.
     f"^{ARCHIVE_NAME_PATTERN}$": "be a SHA-256",
     f"^{placeholders.NAME_PATTERN}$": "be a name of letters, digits, _ and . that begins with a letter",
     "^/": "be an absolute path",
-    "^3[.][0-9]{1,2}$": 'be a version of Python such as "3.11"',
-    "^([0-9][.][0-9]{1,3})?$": 'be a version of glibc such as "2.28"',
-    "^[a-z0-9_]{1,20}$": 'be a processor architecture such as "x86_64"',
+    "^3[.][0-9]{1,2}$": 'be a Python version such as "3.11"',
+    "^([0-9][.][0-9]{1,3})?$": 'be a glibc version such as "2.28"',
+    "^[a-z0-9_]{1,20}$": 'be a CPU architecture such as "x86_64"',
     "^[A-Za-z0-9._-]*$": "be the name of a Python package",
     "^[A-Za-z0-9.!+_-]*$": "be the version of a Python package",
 }
@@ -57,7 +57,7 @@ def in_words(message: str) -> str:
     if found := _MATCHING.fullmatch(message):
         return f"must {_PATTERNS.get(found['pattern'], 'match ' + found['pattern'])}"
     if found := _ENUM.fullmatch(message):
-        return f"{found['value']} is not one of the values that are allowed here"
+        return f"{found['value']} is not one of the allowed values"
     if found := NAMED_FIELD.fullmatch(message):
         is_unknown = found["problem"] == "contains unknown"
         name = found["name"]

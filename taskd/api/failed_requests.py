@@ -59,7 +59,8 @@ class FailedRequests:
             return []
         text = f"{self._process} has failed {IN_A_ROW} or more requests in a row ({', '.join(kinds)})"
         advice = (
-            "remove the cause. Administrators see the last error here; for more, there: sudo journalctl -u 'taskd*'"
+            "fix the cause. Administrators see the last error here; for details, run on that machine: "
+            "sudo journalctl -u 'taskd*'"
         )
         reason = max((self._last[kind] for kind in kinds), key=lambda failure: failure.at).reason
         return [Problem("failed_requests", text, advice, subject=self._process, detail=reason)]

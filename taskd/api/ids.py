@@ -44,10 +44,10 @@ def parse_own_id(text: str, now_utc: float, field: str) -> bytes:
     task_id = parse_id(text)
     if task_id is None or not _is_version_7(task_id):
         raise InvalidRequest(
-            f"{text!r} is not a UUID of version 7; leave `id` out, or send an Idempotency-Key instead", field=field
+            f"{text!r} is not a UUID of version 7; omit `id`, or send an Idempotency-Key instead", field=field
         )
     if _is_far_in_future(task_id, now_utc):
-        problem = "the clock that generated this id is more than an hour ahead of the leader's: set the client's clock"
+        problem = "the clock that generated this ID is more than an hour ahead of the leader's: set the client's clock"
         raise InvalidRequest(problem, field=field)
     return task_id
 
@@ -70,7 +70,7 @@ class RequestIds:
     def __init__(self, first_id: bytes, now_utc: float) -> None:
         """Raise InvalidRequest if the ID is invalid, or the clock that generated it is far ahead of `now_utc`."""
         if len(first_id) != 16 or not _is_version_7(first_id):
-            raise InvalidRequest("another node relayed this request with an invalid id")
+            raise InvalidRequest("another node relayed this request with an invalid ID")
         if _is_far_in_future(first_id, now_utc):
             raise InvalidRequest(
                 "the clock of the node that received the request is more than an hour ahead of the leader's"

@@ -17,25 +17,25 @@ _REFERENCE = "#/components/schemas/{name}"
 _ERRORS_OF_ALL = (400, 401, 403, 429, 500)
 _ERRORS_OF_LEADER = (503,)
 _ERROR_TEXTS = {
-    400: "The request is not valid; `field` names the part that is wrong",
+    400: "The request is invalid; `field` identifies the offending part",
     401: "Over HTTPS: the token is missing or not valid",
-    403: "The caller may not do this",
+    403: "Permission denied",
     404: "Not found",
-    408: "The client has sent nothing for a minute",
-    409: "The state does not allow this, or the id is ambiguous",
+    408: "The client sent nothing for a minute",
+    409: "The state does not allow this, or the ID is ambiguous",
     413: "The request exceeds a size limit",
     429: "Too many tasks or requests are waiting; try again later",
     500: "Something went wrong inside taskd; the message has a reference to its log",
-    503: "Temporarily unavailable: no leader, or a part of the cluster does not answer",
+    503: "Temporarily unavailable: there is no leader, or part of the cluster is not responding",
     507: "A disk is nearly full, or the file store is full",
 }
 _ID = {
-    "tasks": "A task's id, at least the last 4 characters of it, or `last` for the caller's newest",
-    "nodes": "A node's id or name",
-    "node": "The name of a service",
-    "schedules": "The name of a schedule",
-    "queues": "A queue's name",
-    "executors": "The id in the params of the Executor's tasks: 32 hexadecimal digits",
+    "tasks": "A task ID, at least its last 4 characters, or `last` for the caller's newest task",
+    "nodes": "A node ID or name",
+    "node": "A service name",
+    "schedules": "A schedule name",
+    "queues": "A queue name",
+    "executors": "The ID in the params of the Executor's tasks: 32 hexadecimal digits",
     "streams": "The `stream` of a packed directory: 32 hexadecimal digits",
     "files": "The SHA-256 of the archive, a tar file, as 64 hexadecimal digits",
 }
@@ -43,15 +43,15 @@ _ARCHIVE_BODY = {
     "required": True,
     "description": (
         "A tar file, or the input of a command. Only `[node] files_max` limits its size. The request needs a "
-        "Content-Length. With `Expect: 100-continue`, a refusal arrives before the first byte is sent."
+        "Content-Length. With `Expect: 100-continue`, a rejection arrives before the first byte is sent."
     ),
     "content": {"application/octet-stream": {"schema": {"type": "string"}}},
 }
 _ABOUT = (
-    "The HTTP interface of a taskd daemon, on its Unix socket. Any node answers; it relays to the leader what only the "
-    "leader can do. Times are UTC seconds since 1970; requests also take ISO 8601 with a time zone. "
-    "Durations are seconds or text such as 1h30m, sizes bytes or text such as 2GiB. The caller is identified by the "
-    "socket's peer credentials. A streamed answer that breaks off ends without its closing chunk."
+    "The HTTP interface of a taskd daemon, on its Unix socket. Any node accepts requests, and relays them to the "
+    "leader when necessary. Times are Unix timestamps in seconds; requests also accept ISO 8601 with a time zone. "
+    "Durations are seconds or strings such as 1h30m; sizes are bytes or strings such as 2GiB. The caller is identified "
+    "by the socket's peer credentials. An interrupted streaming response ends without its final chunk."
 )
 
 
@@ -69,7 +69,7 @@ def describe(routes: Iterable[Route]) -> bytes:
     document = {
         "openapi": "3.1.0",
         "info": {"title": "taskd", "version": VERSION, "description": _ABOUT, "license": {"name": "Apache-2.0"}},
-        "servers": [{"url": "http://taskd", "description": "The Unix socket; the host's name does not matter"}],
+        "servers": [{"url": "http://taskd", "description": "The Unix socket; the host name is ignored"}],
         "paths": paths,
         "components": {
             "schemas": components,
@@ -134,7 +134,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
     if route.takes_archive:
         operation["requestBody"] = _ARCHIVE_BODY
     if route.needs_admin:
-        operation["description"] = "Only for root, the daemon's own user, and members of the group taskd-admin."
+        operation["description"] = "Only for root, the daemon's own user, and members of the taskd-admin group."
     return operation
 
 
@@ -150,7 +150,7 @@ def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
             described |= {"style": "form", "explode": False}
         parameters.append(described)
         if parameter.name == "idempotency_key":
-            text = "The same key names the same tasks for a day: repeating a submission creates no duplicates"
+            text = "A key identifies the same tasks for a day, so repeating a submission creates no duplicates"
             parameters.append({"name": "Idempotency-Key", "in": "header", "description": text, "schema": schema})
     return parameters
 

@@ -72,9 +72,7 @@ class WholeNumber(Parameter, frozen=True):
         # int() is too lenient: it accepts whitespace, underscores and non-ASCII digits.
         is_number = text.isascii() and text.removeprefix("-").isdigit() and len(text) <= 20
         if not is_number or not self.minimum <= int(text) <= self.maximum:
-            raise InvalidRequest(
-                f"{text!r} is not a whole number from {self.minimum} to {self.maximum}", field=self.name
-            )
+            raise InvalidRequest(f"{text!r} is not an integer from {self.minimum} to {self.maximum}", field=self.name)
         return int(text)
 
 

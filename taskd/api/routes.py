@@ -69,7 +69,7 @@ _TASK_ERRORS = (404, 409)
 
 ROUTES: tuple[Route, ...] = (
     Route(
-        "POST", "/v1/tasks", tasks.submit, "Submit one task or a list of them: if one is refused, all are",
+        "POST", "/v1/tasks", tasks.submit, "Submit one task or a list; if one is rejected, all are",
         {JSON: (t.Accepted, t.AcceptedResults), LINES: (t.Accepted, t.TaskResult)},
         (tasks.WAIT, tasks.STREAM, tasks.KEY), t.Submission | list[t.Submission], errors=_SUBMIT_ERRORS,
         makes_tasks=True, resumes="results", changes=True, allows_restricted=True,
@@ -81,11 +81,11 @@ ROUTES: tuple[Route, ...] = (
         reads=selection.unnamed, allows_restricted=True,
     ),
     Route(
-        "POST", "/v1/tasks/plan", tasks.plan, "Check a submission and show the resulting task, without submitting it",
+        "POST", "/v1/tasks/plan", tasks.plan, "Validate a submission and show the resulting task, without submitting it",
         {JSON: (t.Plan,)}, body=t.Submission | list[t.Submission], errors=(413,),
     ),
     Route(
-        "POST", wait.WAIT_PATH, wait.wait, "Wait until tasks have ended",
+        "POST", wait.WAIT_PATH, wait.wait, "Wait until tasks have finished",
         {JSON: (t.Waited,), LINES: (t.TaskResult,)}, body=t.WaitRequest, errors=(404, 409, 413),
         reads=wait.awaited_ids, resumes="results", allows_restricted=True,
     ),
@@ -94,7 +94,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.AffectedTasks,)}, body=t.Selection, errors=(404, 409, 413), changes=True, allows_restricted=True,
     ),
     Route(
-        "POST", "/v1/tasks/retry", retry.retry_selected, "Run the finished tasks of a selection again, as new tasks",
+        "POST", "/v1/tasks/retry", retry.retry_selected, "Retry the finished tasks of a selection as new tasks",
         {JSON: (t.RetriedTasks,)}, body=t.RetryRequest, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
         allows_restricted=True,
     ),
@@ -111,7 +111,7 @@ ROUTES: tuple[Route, ...] = (
         errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/output", output.output, "What a task wrote to its standard streams",
+        "GET", "/v1/tasks/{id}/output", output.output, "A task's standard output and standard error",
         {TEXT: (), LINES: (t.OutputPart,)},
         (output.STREAM, output.AS_LINES, output.FOLLOW, output.OFFSET, output.ATTEMPT),
         errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
@@ -121,13 +121,13 @@ ROUTES: tuple[Route, ...] = (
         (wait.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, a line for each of its tasks",
+        "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, one line per task",
         {LINES: (t.TaskResult,)}, (results.WITH_ARRAY, results.WITHOUT_METRICS, results.NUMBERS, results.PREFER),
         errors=_TASK_ERRORS, reads=selection.named_ids, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/curves", curves.curves,
-        "The metrics that a command has printed, as curves. For an array, a line for each of its tasks",
+        "The metrics that a command printed, as curves. For an array, one line per task",
         {LINES: (TaskCurves,)}, (results.NUMBERS, curves.POINTS), errors=_TASK_ERRORS,
     ),
     Route(
@@ -139,7 +139,7 @@ ROUTES: tuple[Route, ...] = (
         changes=True, allows_restricted=True,
     ),
     Route(
-        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, with its original files",
+        "POST", "/v1/tasks/{id}/retry", retry.retry, "Retry a finished task with its original files",
         {JSON: (t.RetriedTasks,)}, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
         allows_restricted=True,
     ),
@@ -148,7 +148,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.Checkpoint,)}, errors=_TASK_ERRORS,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task has returned, as a tar file",
+        "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task returned, as a tar file",
         {TAR: ()}, by_leader=False, errors=(*_TASK_ERRORS, 503, 507),
     ),
     Route(
@@ -158,16 +158,16 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}/directory", directories.list_files,
-        "The files that a command has left on its worker. Only for its owner",
+        "The files that a command left on its worker. Only for its owner",
         {JSON: (dt.DirectoryListing,)}, (output.ATTEMPT,), errors=_TASK_ERRORS,
     ),
     Route(
         "POST", "/v1/tasks/{id}/directory/archive", directories.pack_files,
-        "Pack files of a command that runs or has ended. Only for its owner",
+        "Pack files of a running or finished command. Only for its owner",
         {JSON: (dt.PackedFiles,)}, (output.ATTEMPT,), dt.PackRequest, errors=(*_TASK_ERRORS, 413),
     ),
     Route(
-        "GET", "/v1/streams/{id}", directories.read_stream, "A large archive of a command's directory, once",
+        "GET", "/v1/streams/{id}", directories.read_stream, "Download a large archive of a command's directory, once",
         {TAR: ()}, by_leader=False, errors=(*_TASK_ERRORS, 503),
     ),
     Route(
@@ -176,7 +176,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/tasks/{id}/exec", exec_after_end,
-        "Submit a command that runs among the files of an ended one. Only for its owner",
+        "Submit a command that runs in a finished command's directory. Only for its owner",
         {JSON: (dt.ExecAccepted,)}, body=dt.ExecRequest, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
@@ -185,7 +185,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (dt.Cleaned,)}, body=t.Selection, errors=(*_TASK_ERRORS, 413), changes=True,
     ),
     Route(
-        "POST", "/v1/jobs/list", jobs.list_jobs, "List Slurm jobs and the entries of their arrays, a line for each",
+        "POST", "/v1/jobs/list", jobs.list_jobs, "List Slurm jobs and their array tasks, one per line",
         {LINES: (jt.JobView,)}, body=jt.JobSelection, errors=(413,),
     ),
     Route(
@@ -193,7 +193,7 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.AffectedTasks,)}, body=jt.SignalRequest, errors=(413,), changes=True,
     ),
     Route(
-        "POST", "/v1/jobs/requeue", jobs.requeue_jobs, "End running attempts of Slurm jobs, so that the jobs run again",
+        "POST", "/v1/jobs/requeue", jobs.requeue_jobs, "Stop running attempts of Slurm jobs, so that the jobs run again",
         {JSON: (t.AffectedTasks,)}, body=jt.JobAttempts, errors=(409, 413), changes=True,
     ),
     Route(
@@ -211,12 +211,12 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/nodes", cluster.nodes, "All nodes, including those that are offline", {JSON: (ct.Nodes,)}),
     Route("GET", "/v1/nodes/{id}", cluster.node, "One node", {JSON: (ct.NodeView,)}, errors=_TASK_ERRORS),
     Route(
-        "POST", "/v1/nodes/{id}/drain", cluster.drain, "Give a node no new tasks; running tasks continue",
+        "POST", "/v1/nodes/{id}/drain", cluster.drain, "Stop assigning new tasks to a node; running tasks continue",
         {JSON: (ct.NodeView,)}, body=t.DrainRequest, body_may_be_empty=True, needs_admin=True, errors=_TASK_ERRORS,
         changes=True,
     ),
     Route(
-        "POST", "/v1/nodes/{id}/resume", cluster.resume, "Use a drained node again", {JSON: (ct.NodeView,)},
+        "POST", "/v1/nodes/{id}/resume", cluster.resume, "Return a drained node to service", {JSON: (ct.NodeView,)},
         needs_admin=True, errors=_TASK_ERRORS,
         changes=True,
     ),
@@ -227,7 +227,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/node/pause", cluster.pause,
-        "Start no new tasks on this node for a few hours. For administrators and [worker] pause_group",
+        "Stop starting new tasks on this node for a few hours. For administrators and [worker] pause_group",
         {JSON: (ct.OwnWorker,)}, body=ct.PauseRequest, body_may_be_empty=True, by_leader=False, errors=(409,),
         changes=True,
     ),
@@ -237,29 +237,29 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (ct.Reloaded,)}, needs_admin=True, by_leader=False, errors=(409,), changes=True,
     ),
     Route(
-        "POST", "/v1/node/resume", cluster.end_pause, "End this pause", {JSON: (ct.OwnWorker,)}, by_leader=False,
+        "POST", "Resume starting new tasks on this node", cluster.end_pause, "End this pause", {JSON: (ct.OwnWorker,)}, by_leader=False,
         errors=(409,), changes=True,
     ),
     Route(
         "PUT", "/v1/node/services/{id}", services.register,
-        "Register a service at this machine's worker. For administrators and [api.restricted_users]",
+        "Register a service with this machine's worker. For administrators and [api.restricted_users]",
         {JSON: (RegisteredService,)}, (services.OWNER,), ServiceRequest, by_leader=False, errors=(409, 503),
         changes=True, allows_restricted=True,
     ),
     Route(
         "DELETE", "/v1/node/services/{id}", services.deregister,
-        "Deregister a service, and wait for its open calls. The status is 409 if some are still open after `wait`",
+        "Deregister a service and wait for its in-flight calls. The status is 409 if some remain after `wait`",
         {JSON: (DeregisteredService,)}, (services.URL, services.WAIT, services.OWNER), by_leader=False,
         errors=(404, 409, 503), changes=True, allows_restricted=True,
     ),
     Route(
         "GET", "/v1/services", services.list_services,
-        "The instances and types of services and Python handlers, with the statistics of their calls",
+        "The instances and types of services and Python handlers, with their call statistics",
         {JSON: (ServiceList,)}, allows_restricted=True,
     ),
     Route(
         "DELETE", "/v1/executors/{id}", cluster.end_executor,
-        "End the processes that workers keep for a `taskd.Executor`. Its `shutdown` does this",
+        "Stop the processes that workers keep for a `taskd.Executor`. Its `shutdown` does this",
         {JSON: (ct.NoContent,)}, errors=(404,), changes=True,
     ),
     Route(
@@ -289,12 +289,12 @@ ROUTES: tuple[Route, ...] = (
         body=ct.QueueRequest, needs_admin=True, errors=(507,), changes=True,
     ),
     Route(
-        "DELETE", "/v1/queues/{id}", queues.remove_queue, "Forget the settings of a queue; its tasks stay",
+        "DELETE", "/v1/queues/{id}", queues.remove_queue, "Remove a queue's settings; its tasks remain",
         {JSON: (ct.QueueView,)}, needs_admin=True, errors=(404,), changes=True,
     ),
     Route("GET", "/v1/limits", queues.limits, "Limits used by unfinished tasks", {JSON: (ct.Limits,)}),
     Route(
-        "GET", "/v1/usage", usage.usage, "What tasks have reserved and used, for each user, queue or machine",
+        "GET", "/v1/usage", usage.usage, "Resources that tasks reserved and used, per user, queue or machine",
         {JSON: (UsageReport,)}, (usage.SINCE, usage.UNTIL, usage.BY),
     ),
     Route("GET", "/v1/handlers", cluster.handlers, "The types of tasks that handlers run", {JSON: (ct.Handlers,)}),
@@ -313,11 +313,11 @@ ROUTES: tuple[Route, ...] = (
         allows_restricted=True,
     ),
     Route(
-        "GET", "/v1/cluster", cluster.cluster, "The cluster: health, leader, and which schedulers have a copy",
+        "GET", "/v1/cluster", cluster.cluster, "The cluster: health, leader, and which schedulers have a replica",
         {JSON: (ct.ClusterView,)}, (cluster.OWN,), by_leader=False, by_node_for_nodes=True,
     ),
     Route(
-        "GET", "/healthz", cluster.health, "Whether this daemon answers", {JSON: (ct.Health,)}, by_leader=False,
+        "GET", "/healthz", cluster.health, "Whether this daemon is responding", {JSON: (ct.Health,)}, by_leader=False,
         allows_restricted=True,
     ),
     Route(
@@ -333,7 +333,7 @@ ROUTES: tuple[Route, ...] = (
         "GET", "/openapi.json", openapi, "This description", {JSON: (dict[str, Any],)}, by_leader=False,
         allows_restricted=True,
     ),
-    Route("GET", "/", cluster.root, "Where to look", {JSON: (ct.ApiIndex,)}, by_leader=False),
+    Route("GET", "/", cluster.root, "Index of the API", {JSON: (ct.ApiIndex,)}, by_leader=False),
 )  # fmt: skip
 
 

@@ -42,7 +42,7 @@ CHOICES_SHOWN = 10  # Tasks listed in an error when several share a job number o
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _SHOWN_ID = re.compile(r"(?=.*[0-9])(?=.*[a-f])[0-9a-f]{8,}")
-_FORMS = "give a name, an id, at least the last 4 characters of an id, or `last` for your newest task"
+_FORMS = "specify a name, an ID, at least the last 4 characters of an ID, or `last` for your newest task"
 
 
 def _states_by_word() -> dict[str, tuple[int, ...]]:
@@ -94,7 +94,7 @@ async def find_own_row(request: ApiRequest, service: Service) -> TaskRow:
 def check_owner(row: TaskRow, request: ApiRequest) -> None:
     """Raise Forbidden if the caller may not change this task."""
     if row.owner != request.caller.user and not request.caller.is_admin:
-        raise Forbidden(f"the task belongs to {row.owner}; ask them or a member of the group taskd-admin")
+        raise Forbidden(f"the task belongs to {row.owner}; ask them or a member of the taskd-admin group")
 
 
 async def _find_each(text: str, request: ApiRequest, service: Service, field: str) -> list[bytes]:
@@ -105,7 +105,7 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
     sweep, numbers = chosen
     ids = await service.time_slicer.each(sweep.current_entry, list(islice(numbers, IDS_MAX + 1)))
     if len(ids) > IDS_MAX:
-        raise TooLarge(f"at most {IDS_MAX:,} tasks of a sweep can be named at once", field=field)
+        raise TooLarge(f"at most {IDS_MAX:,} tasks of a sweep can be selected in one request", field=field)
     return ids
 
 
@@ -124,7 +124,7 @@ async def find_entries(
     sweep = await Sweeps(service).of(await find_array(name or " ", request, service, field))
     choice = text[len(name) + 1 :]
     if len(choice) > CHOICES_CHARS_MAX:
-        raise TooLarge(f"at most {CHOICES_CHARS_MAX} characters can choose the tasks of a sweep", field=field)
+        raise TooLarge(f"a selection of a sweep's tasks is limited to {CHOICES_CHARS_MAX} characters", field=field)
     if text[len(name)] == ".":
         return sweep, _numbers_in(choice, sweep, field)
     return sweep, iter(await _numbers_with(read_choices(choice), sweep, service, field))
@@ -251,11 +251,11 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
         return None
     found = await service.tasks.ending_in(digits, CHOICES_SHOWN)
     if not found:
-        raise NotFound(f"no task's id ends in {text}", field=field)
+        raise NotFound(f"no task ID ends in {text}", field=field)
     if len(found) > 1:
         # Any user can choose an ID's suffix, and lists show only the suffix.
         ids = [id_text(task_id) + (" (yours)" if await _is_own(task_id, request, service) else "") for task_id in found]
-        raise Ambiguous(f"the ids of several tasks end in {text}; give a full id: {', '.join(ids)}", field=field)
+        raise Ambiguous(f"several task IDs end in {text}; specify a full ID: {', '.join(ids)}", field=field)
     return found[0]
 
 
@@ -273,8 +273,8 @@ async def _find_job(number: int, service: Service, field: str) -> bytes:
         raise NotFound(f"there is no job {number}", field=field)
     if len(found) > 1:
         ids = " and ".join(map(id_text, found))
-        advice = f"Use the id instead, for example: taskd show {id_text(found[0])}"
-        raise Ambiguous(f"the number {number} names several jobs: {ids}. {advice}", field=field)
+        advice = f"Use the ID instead, for example: taskd show {id_text(found[0])}"
+        raise Ambiguous(f"the number {number} matches several jobs: {ids}. {advice}", field=field)
     return found[0]
 
 
@@ -284,18 +284,18 @@ async def _find_job(number: int, service: Service, field: str) -> bytes:
 async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) -> list[bytes]:
     """Resolve references to IDs, in order and without duplicates. Raises TooLarge and the errors of find_row."""
     if len(texts) > IDS_MAX:
-        raise TooLarge(f"one request takes at most {IDS_MAX} ids", field="ids")
+        raise TooLarge(f"a request may contain at most {IDS_MAX} IDs", field="ids")
     ids = await service.time_slicer.each(lambda text: parse_id(text.lower()), texts)
     endings = []  # positions of the references that are not full IDs
     if None in ids:
         endings = [place for place, task_id in enumerate(ids) if task_id is None]
     if len(endings) > ENDINGS_MAX:
         field = f"ids[{endings[ENDINGS_MAX]}]"
-        raise TooLarge(f"at most {ENDINGS_MAX} ids may be given in short form", field=field)
+        raise TooLarge(f"at most {ENDINGS_MAX} IDs may be given in short form", field=field)
     for place in reversed(endings):
         ids[place : place + 1] = await _find_each(texts[place], request, service, f"ids[{place}]")
         if len(ids) > IDS_MAX:
-            raise TooLarge(f"one request takes at most {IDS_MAX} ids, and a range counts for each task", field="ids")
+            raise TooLarge(f"a request may contain at most {IDS_MAX} IDs, counting each task of a range", field="ids")
         await asyncio.sleep(0)
     return cast(list[bytes], list(dict.fromkeys(ids)))
 
@@ -320,7 +320,7 @@ def find_cursor(text: str) -> bytes:
     """Parse a cursor into the ID below which the next page starts; b"" for the first page. Raises InvalidRequest."""
     before = parse_id(text) if text else b""
     if before is None:
-        raise InvalidRequest("this is not a cursor from an earlier answer", field="cursor")
+        raise InvalidRequest("this is not a cursor from an earlier response", field="cursor")
     return before
 
 
@@ -355,10 +355,10 @@ async def selected(
             yield [row for row in rows if not 0 < row.finished_s < ended_after_utc]
         return
     if not _has_filter(selection):
-        raise InvalidRequest("nothing is selected: give ids, states, queues, types, names, labels, owners or in")
+        raise InvalidRequest("nothing is selected: specify ids, states, queues, types, names, labels, owners or in")
     owners = find_owners(selection.owners or ("me",), request)
     if set(owners) != {request.caller.user} and not request.caller.is_admin:
-        raise Forbidden("only members of the group taskd-admin may act on the tasks of others")
+        raise Forbidden("only members of the taskd-admin group may act on other users' tasks")
     array = await find_array(selection.within, request, service)
     if array and not selection.owners:
         await _check_own_array(array, request, service)

@@ -265,7 +265,7 @@ def _has_had_entries(part: SweepPart) -> bool:
 
 
 def _incomplete(array_id: bytes) -> NotFound:
-    return NotFound(f"a part of the sweep {id_text(array_id)} was deleted, or is on a scheduler that is offline")
+    return NotFound(f"part of sweep {id_text(array_id)} was deleted or is on a scheduler that is offline")
 
 
 def _counted_as(state: TaskState) -> str:

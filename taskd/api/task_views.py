@@ -156,7 +156,7 @@ def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -
     if failure.error is not None:
         return _shortened(f"{failure.error.type}: {failure.error.message}".rstrip(": "))
     if failure.signal:
-        return f"ended by signal {failure.signal}"
+        return f"killed by signal {failure.signal}"
     return last_line(failure.stderr_tail) if failure.exit_code else ""
 
 
@@ -440,7 +440,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
         row = rows.get(change.id)
         if change.omitted_bytes:
             if row is None:
-                raise NotFound(f"the task {id_text(change.id)} no longer exists")
+                raise NotFound(f"task {id_text(change.id)} no longer exists")
             change = change_of(row)
         return _result(change, row, is_provisional, caller, node_name(change.worker) if change.attempt else None)
 
@@ -531,7 +531,7 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
     if row.state != TaskState.FAILED or resume_state(row.id, spec, record).fallback is None:
         return ()
     task = f"{short_id(spec.entry.array)}.NUMBER" if spec.entry is not None else short_id(row.id)
-    return (f"it failed soon after it resumed. If its state is damaged: taskd retry {task} --previous-snapshot",)
+    return (f"it failed soon after resuming. If its state is damaged: taskd retry {task} --previous-snapshot",)
 
 
 def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:

@@ -29,7 +29,7 @@ from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import Explanation
 from taskd.store.base import Query
 
-TOO_LATE = "its sweep ended before its turn"
+TOO_LATE = "its sweep finished before it could start"
 
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
@@ -80,7 +80,7 @@ async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
     for array, _, _ in await _arrays_of(waiting, service):
         if array.state in (TaskState.SCHEDULED, TaskState.WAITING):
             raise Conflict(
-                "individual tasks of a sweep can be cancelled only after it has begun. Cancel the whole sweep, and "
+                "individual tasks of a sweep can be cancelled only after it has started. Cancel the whole sweep, and "
                 f"submit the others again: taskd cancel {short_id(array.id)}"
             )
 

@@ -16,7 +16,7 @@ from taskd.client.draft import ArrayField, TaskDraft
 from taskd.util.formats.placeholders import item_placeholders
 
 FOR_NEW_FILES = (
-    'For new files, let your crontab run `taskd submit`: see "Process new files in a directory" in how-to/cron-jobs.md'
+    'For new files, run `taskd submit` from your crontab: see "Process new files in a directory" in how-to/cron-jobs.md'
 )
 _NOTED = "taskd.noted_sweep"  # A key in click's `Context.meta`.
 
@@ -26,7 +26,7 @@ def grid_array(task: TaskDraft, each: Sequence[str], directory: str = "", *, is_
     from taskd.client.grid import Grid, check_use
 
     if not (task.argv or task.shell):
-        raise click.UsageError("--each is for one command. For a handler, give its params with --each-line")
+        raise click.UsageError("--each requires a command. For a handler, pass its params with --each-line")
     try:
         grid = Grid(each, directory)
         if is_scheduled and grid.pattern:
@@ -58,9 +58,9 @@ def array_of(task: TaskDraft, work: WorkOptions, *, is_scheduled: bool = False) 
             raise click.UsageError("--max-concurrent and --max-failures require --each, --array or --each-line")
         return None
     if work.from_json or work.from_toml:
-        raise click.UsageError("--array and --each-line are for one command; a task in a file has a field `array`")
+        raise click.UsageError("--array and --each-line require a command; for a task in a file, use the `array` field")
     if numbers and each_line:
-        raise click.UsageError("--array and --each-line cannot be combined: {#} is the number of a line")
+        raise click.UsageError("--array and --each-line cannot be combined: {#} is the line number")
     if numbers and "%" in numbers:
         raise click.UsageError(f"--array {numbers}: write --array {numbers.replace('%', ' --max-concurrent ')}")
     _warn_of_mistake(_likely_mistake(task, numbers))
@@ -75,7 +75,7 @@ def _array_of_lines(task: TaskDraft, each_line: str, *, is_null_separated: bool)
     try:
         return ArrayField(packed=packed(items, _block_json))
     except UnicodeDecodeError:
-        raise click.UsageError(f"--each-line {each_line}: this is not UTF-8 text; iconv can convert it") from None
+        raise click.UsageError(f"--each-line {each_line}: not UTF-8 text; convert it with iconv") from None
     except ValueError as error:
         raise click.UsageError(f"--each-line {each_line}: {error}") from None
 
@@ -98,9 +98,9 @@ def _likely_mistake(task: TaskDraft, numbers: str | None) -> str:
     variables = task.env or {}
     never_filled = [*variables.values(), task.cwd or ""]
     if any(item_placeholders(text) or "{#}" in text for text in never_filled):
-        return "{} and {#} are not replaced in --env and --cwd. The task has $TASKD_ITEM and $TASKD_INDEX"
+        return "{} and {#} are not replaced in --env and --cwd. Use $TASKD_ITEM and $TASKD_INDEX"
     if not (is_used or numbers):
-        return "each task gets the same arguments. For its line, write {}, or let the program read $TASKD_ITEM"
+        return "each task gets the same arguments. To pass the line, use {}, or read $TASKD_ITEM in the program"
     if any(re.search(r'":\s*\{\}|-exec.* \{\}', word) for word in (*command, task.shell or "")):
         return "taskd replaces each {}, even in JSON and for find. For literal braces, write {{}}"
     if numbers and numbers.isdecimal() and numbers not in ("0", "1"):
@@ -130,12 +130,12 @@ def _items(source: str, null: bool) -> Iterator[str]:
     """Yield the lines or NUL-terminated items of a file. Trailing empty items are dropped."""
     with click.open_file(source, "rb") as file:
         if file.isatty():
-            note("type one line for each task, then Ctrl-D")
+            note("enter one line per task, then Ctrl-D")
         first_empty_line = 0  # 0: none so far
         for number, raw in enumerate(file.read().split(b"\0") if null else _lines(file), 1):
             if raw and first_empty_line:
                 # The pattern \S also drops lines that have only a CR.
-                text = "to leave it out: grep '\\S' FILE | taskd submit --each-line - ..."
+                text = "to skip it: grep '\\S' FILE | taskd submit --each-line - ..."
                 raise ValueError(f"line {first_empty_line} is empty; {text}")
             if b"\0" in raw:
                 raise ValueError(f"line {number} contains a NUL character: for the output of find -print0, add -0")

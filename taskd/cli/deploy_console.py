@@ -47,14 +47,14 @@ def fleet_at_terminal() -> Iterator[Fleet]:
     On exit, print the machines that failed. If there are any, the command exits with 1.
     """
     if sys.platform != "linux":
-        raise click.ClickException("type this command on a machine of the cluster")
+        raise click.ClickException("run this command on a machine in the cluster")
     from taskd.install.deploy.fleet import opened_fleet
 
     with opened_fleet(Terminal()) as fleet:
         try:
             yield fleet
         except KeyboardInterrupt:
-            warn("interrupted: type the same command again to finish")
+            warn("interrupted: run the same command again to finish")
             raise
         finally:
             fleet.report_failures()

@@ -57,7 +57,7 @@ def text_of(result: Json) -> str:
         message = clean(error.get("message") or "", "\n\t")
         return f"{clean(error['type'])}: {message}" if message else clean(error["type"])
     if result["signal"]:
-        return f"ended by signal {signal_text(result['signal'])}"
+        return f"killed by signal {signal_text(result['signal'])}"
     return str(state).replace("_", " ")
 
 
@@ -73,7 +73,7 @@ def print_warnings(counts: Counter[str]) -> None:
     for text, count in counts.most_common(WARNINGS_SHOWN_MAX):
         warn(clean(text if count == 1 else f"{count:,} tasks: {text}"))
     if len(counts) > WARNINGS_SHOWN_MAX:
-        warn(f"and {len(counts) - WARNINGS_SHOWN_MAX:,} other warnings: `taskd show ID` prints those of a task")
+        warn(f"and {len(counts) - WARNINGS_SHOWN_MAX:,} other warnings: `taskd show ID` prints a task's warnings")
 
 
 def signal_text(number: int) -> str:

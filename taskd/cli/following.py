@@ -63,10 +63,10 @@ def follow(
 
 def _report_attempt_change(task_id: str, stream: str, previous: int, current: int) -> None:
     if current > previous:
-        change = f"attempt {current} has replaced attempt {previous}, and its {stream} begins here"
+        change = f"attempt {current} replaced attempt {previous}, and its {stream} begins here"
     else:
-        change = f"attempt {current} has survived the loss of its worker, and its {stream} continues here"
-    warn(f"{change}. For its output without that of other attempts: taskd logs {short(task_id)}")
+        change = f"attempt {current} survived the loss of its worker, and its {stream} continues here"
+    warn(f"{change}. To see only its output: taskd logs {short(task_id)}")
 
 
 class _Waiting:
@@ -168,8 +168,8 @@ def _save_stream(session: Session, task_id: str, stream: str, attempt: int | Non
 
 def _missing_text(stream: str, count: int) -> str:
     return (
-        f"{count:,} bytes of {stream} are missing, because the worker has not kept them. "
-        "A worker deletes output when its disk needs the room, above output_bytes_max or output_stream_bytes_max, "
+        f"{count:,} bytes of {stream} are missing, because the worker has not kept them. A worker deletes output when "
+        "it is low on disk space, above output_bytes_max or output_stream_bytes_max, "
         f"or above {KEPT_PER_WORKER_MAX:,} long outputs. Write long output to a file, and get it with --fetch"
     )
 

@@ -11,14 +11,14 @@ import click
 
 # Options from other systems that users try, and what to use instead.
 ELSEWHERE = {
-    "--array": "submit the tasks, then look at them:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
-    "--dependency": "name the task to wait for:  --after ID, or --after any:ID even if it fails",
+    "--array": "submit the tasks, then view their output:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
+    "--dependency": "specify the task to wait for:  --after ID, or --after any:ID even if it fails",
     "--jobs": "limit how many tasks run concurrently:  taskd submit --max-concurrent 8 --each-line FILE -- ./sim {}",
     "--ntasks": "for several CPUs:  --cpus 4; for several tasks:  taskd submit --array 1-4 -- ./sim {}",
     "--on": "choose a machine by its name:  --constraint node=NAME",
     "--exclude": "to send fewer files, list them in .taskdignore; to avoid a machine:  --constraint 'node!=NAME'",
-    "--gres": "write the number of GPUs:  --gpus 1",
-    "--time": "write --timeout with a unit:  --timeout 30m",  # A bare number means minutes in Slurm, but seconds here.
+    "--gres": "specify the number of GPUs:  --gpus 1",
+    "--time": "use --timeout with a unit:  --timeout 30m",  # A bare number means minutes in Slurm, but seconds here.
     "--cron": "add a schedule:  taskd schedule add nightly --cron '0 3 * * *' -- /srv/nightly.sh",
 }
 ELSEWHERE |= {
@@ -70,7 +70,7 @@ class GroupedCommand(click.Command):
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Interactive": ("tty", "port"),
-        "Many times": ("each", "array", "each_line", "null", "max_concurrent", "max_failures"),
+        "Sweeps": ("each", "array", "each_line", "null", "max_concurrent", "max_failures"),
         "Files and variables": ("to", "no_input"),
         "Where": (),
         "When": (),
@@ -159,7 +159,7 @@ def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]
     param = next((param for param in ctx.command.params if option in param.opts), None)
     advice = f"{option} takes {'no' if isinstance(param, click.Option) and param.is_flag else 'one'} value"
     if option == "--each":
-        advice = "separate the values of --each by commas"
+        advice = "separate the values of --each with commas"
     elif param is not None and param.multiple:
         advice += ", so repeat it for each" + (", or put a pattern in quotes" if option == "--fetch" else "")
     raise click.UsageError(f"{word!r} follows an option: {advice}. If it is the program, write -- before it", ctx)

@@ -32,11 +32,11 @@ class LazyCommand(NamedTuple):
 
 # In help order.
 SECTIONS: dict[str, dict[str, LazyCommand]] = {
-    "Run work": {
+    "Run tasks": {
         "run": LazyCommand("run", "run", "Run a command on the cluster and print its output."),
-        "submit": LazyCommand("submit", "submit", "Submit tasks and print their ids."),
-        "exec": LazyCommand("exec", "exec_in_task", "Start a shell or a command among the files of a task."),
-        "wait": LazyCommand("wait", "wait", "Wait until tasks have ended."),
+        "submit": LazyCommand("submit", "submit", "Submit tasks and print their IDs."),
+        "exec": LazyCommand("exec", "exec_in_task", "Start a shell or a command in a task's directory."),
+        "wait": LazyCommand("wait", "wait", "Wait for tasks to finish."),
         "cancel": LazyCommand("cancel", "cancel", "Cancel tasks, waiting or running."),
         "retry": LazyCommand("retry", "retry", "Run failed tasks again."),
         "schedule": LazyCommand("schedule", "schedule", "Run tasks every night, or at any other times."),
@@ -45,18 +45,18 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
         "slurm": LazyCommand("slurm", "slurm", "Use sbatch, squeue and other Slurm commands with taskd."),
         "forward": LazyCommand("forward", "forward", "Submit tasks from a PostgreSQL database."),
     },
-    "Look": {
+    "Inspect": {
         "status": LazyCommand("status", "status", "Show machines, tasks and new failures on one screen."),
         "dashboard": LazyCommand("dashboard", "dashboard", "Show the cluster in the browser."),
         "list": LazyCommand("list", "list_tasks", "List tasks, newest first."),
         "show": LazyCommand("show", "show", "Show a task in full."),
         "results": LazyCommand("results", "results", "Show the parameters and results of a sweep as a table."),
-        "logs": LazyCommand("logs", "logs", "Print what a task wrote."),
+        "logs": LazyCommand("logs", "logs", "Print a task's output."),
         "explain": LazyCommand("explain", "explain", "Show why a task is still waiting."),
         "events": LazyCommand("events", "events", "Print events of tasks and nodes as they happen."),
         "usage": LazyCommand("usage", "usage", "Show who has used how many CPU hours and GPU hours."),
     },
-    "The cluster": {
+    "Manage the cluster": {
         "start": LazyCommand("start", "start", "Start a daemon: a scheduler, a worker, or both."),
         "reload": LazyCommand("reload", "reload", "Reload the settings and the Python handlers."),
         "cluster": LazyCommand("cluster", "cluster", "Show the leader and its standbys."),
@@ -138,8 +138,8 @@ ADVICE = {
     "taskd add": "to add machines: taskd node add HOST",
     "taskd upgrade": "to upgrade all machines: taskd node upgrade",
     "taskd machines": "to list the machines: taskd node list",
-    "taskd join": "in the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
-    "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
+    "taskd join": "in the cluster, run `taskd node add HOST`; or here: taskd key import, then taskd start",
+    "taskd config set": "edit the settings file. `taskd config check` prints its path and validates it",
 }
 # Below this similarity, a command is a different word and not a typo: "usage" and "pause" score 0.6.
 SIMILARITY_MIN = 0.75
@@ -207,7 +207,7 @@ def _reject_linux_only(args: list[str]) -> None:
     for command in LINUX_ONLY:
         words = command.split()
         if args[: len(words)] == words:
-            raise TaskdError(f"`taskd {command}` runs on Linux only: type it on a machine of the cluster")
+            raise TaskdError(f"`taskd {command}` runs on Linux only: run it on a machine in the cluster")
 
 
 def _check_command_name(ctx: click.Context, path: str, args: list[str], commands: Collection[str]) -> None:
@@ -230,7 +230,7 @@ def _check_repeated(ctx: click.Context, args: list[str]) -> None:
             continue
         may_repeat = option.multiple or option.is_flag
         if given.count(option) > 1 and not may_repeat:
-            raise click.UsageError(f"{max(option.opts, key=len)} takes one value: give it only once", ctx)
+            raise click.UsageError(f"{max(option.opts, key=len)} takes one value: pass it only once", ctx)
 
 
 def _hint(path: str, word: str, commands: Collection[str]) -> str:
@@ -255,8 +255,8 @@ def _hint(path: str, word: str, commands: Collection[str]) -> str:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="""\b
 `taskd COMMAND --help` shows options and examples.
-Exit codes: 2 for a usage error, 3 if no daemon answers, 1 for other errors.
-`run` and `wait` end with the exit code of the task.""",
+Exit codes: 2 for a usage error, 3 if no daemon responds, 1 for other errors.
+`run` and `wait` exit with the task's exit code.""",
 )
 @click.version_option(VERSION, message="taskd %(version)s")
 @click.option(
@@ -312,7 +312,7 @@ def _print_error(error: Exception) -> int:
         return WRONG_CALL
     click.echo(
         f"taskd: this is a bug in taskd: {type(error).__name__}: {error}\n"
-        f"Set {DEBUG_VARIABLE}=1 to see where, and please report it.",
+        f"Set {DEBUG_VARIABLE}=1 for a traceback, and please report it.",
         err=True,
     )
     return 1

@@ -60,7 +60,7 @@ def _quantity(text: str) -> float:
 
 def _count(least: int, most: int, text: str) -> int:
     if not (text.isdecimal() and least <= int(text) <= most):
-        raise ValueError(f"{text!r} is not a whole number from {least} to {most}")
+        raise ValueError(f"{text!r} is not an integer from {least} to {most}")
     return int(text)
 
 
@@ -154,5 +154,5 @@ def without_conflicts(
     last_values = dict(pairs)
     for key, value in pairs:
         if value != last_values[key]:
-            raise click.BadParameter(f"{key} has two different values: give it only once")
+            raise click.BadParameter(f"{key} has two different values: pass it only once")
     return pairs

@@ -19,7 +19,7 @@ def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal:
     def on_listening(local_port: int, worker: str) -> None:
         address = f"http://127.0.0.1:{local_port}/"
         if port:
-            shared = "Its tasks share their ports, so the server of another task may answer"
+            shared = "Its tasks share their ports, so another task's server may respond"
             say(f"{address} forwards to port {port} of the machine {worker}. {shared}")
         else:
             say(f"{address} forwards to the port of the task on {worker}")

@@ -58,7 +58,7 @@ def _filter_value(text: str) -> str:
     tasks.
     """
     if not text.strip(","):
-        raise click.BadParameter("it is empty: give a value, or leave the option out")
+        raise click.BadParameter("it is empty: pass a value, or omit the option")
     return text
 
 
@@ -112,7 +112,7 @@ def ended_within_filter(function: Function) -> Function:
     """Decorator that adds --ended-within to a command's `filters`. Apply it below `@filter_options`."""
 
     @click.option(
-        "--ended-within", type=DURATION, metavar="TIME", help="Tasks that ended in the last TIME, such as 15m or 2h."
+        "--ended-within", type=DURATION, metavar="TIME", help="Tasks that finished in the last TIME, such as 15m or 2h."
     )
     @functools.wraps(function)
     def command(*args: Any, ended_within: float | None, filters: dict[str, Any], **options: Any) -> Any:
@@ -176,13 +176,13 @@ def _one_reference(ctx: click.Context, _: click.Parameter, words: tuple[str, ...
     """Callback for `id_argument`: join the arguments into exactly one reference, or fail."""
     found = references(words)
     if len(found) > 1:
-        ctx.fail(f"name one task or sweep: {found[1]} is another one")
+        ctx.fail(f"specify one task or sweep: {found[1]} is another one")
     return given_id(ctx, _, found[0] if found else "")
 
 
 def given_id(ctx: click.Context, _: click.Parameter, text: str | None) -> str:
     """Callback for a required ID argument: return the ID in API form, or fail with a hint about `last`."""
-    return _task_id(text) if text else ctx.fail(f"name the task. For your newest: {ctx.command_path} last")
+    return _task_id(text) if text else ctx.fail(f"specify a task. For your newest: {ctx.command_path} last")
 
 
 def for_each(function: Function) -> Function:
@@ -199,13 +199,11 @@ def for_each(function: Function) -> Function:
 def selection(ids: tuple[str, ...], filters: dict[str, Any]) -> dict[str, Any]:
     """Return a task selector in API form. Raises UsageError if it is empty, or has both IDs and filters."""
     if ids and filters:
-        raise click.UsageError("give either ids or filters such as --state, not both")
+        raise click.UsageError("pass either IDs or filters such as --state, not both")
     if ids:
         return {"ids": list(ids)}
     if not filters:
-        raise click.UsageError(
-            "name the tasks: ids, the last characters of ids, `last`, or filters such as --state failed"
-        )
+        raise click.UsageError("specify the tasks: IDs, ID suffixes, `last`, or filters such as --state failed")
     chosen = dict(filters)
     for one, many in (("name", "names"), ("owner", "owners")):
         if one in chosen:

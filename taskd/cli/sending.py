@@ -73,7 +73,7 @@ def with_files(
 def _check_project_command(inputs: TaskInputs, words: list[str]) -> None:
     """If the task has a project, check that its command suits the project's environment."""
     if inputs.root and words[:2] in (["conda", "run"], ["mamba", "run"], ["micromamba", "run"]):
-        raise click.UsageError(f"with --project, activate that environment here, and leave out `{words[0]} run`")
+        raise click.UsageError(f"with --project, activate that environment here, and omit `{words[0]} run`")
     if inputs.environment is not None:
         _check_program(words)
 
@@ -107,7 +107,7 @@ def _report(inputs: TaskInputs, task: TaskDraft) -> None:
         )
     if size_of(inputs.sent.files) > COPIED_BYTES_MAX:
         path = shlex.quote(os.path.relpath(_largest_top(inputs.sent)))
-        warn_once(f"each task gets its own copy of these files. If tasks only read {path}, give it as --data {path}")
+        warn_once(f"each task gets its own copy of these files. If tasks only read {path}, pass it as --data {path}")
 
 
 def _largest_top(sent: FileSet) -> str:
@@ -153,9 +153,7 @@ def _check_program(words: Sequence[str]) -> None:
         if program.endswith(".py"):
             rest = ["python", *rest]
         elif program.startswith("-"):
-            raise click.UsageError(
-                f"with --project, leave out `{words[0]} run`: the task gets the extras that .venv has"
-            )
+            raise click.UsageError(f"with --project, omit `{words[0]} run`: the task gets the extras that .venv has")
     elif words and _is_in_environment(words[0]):
         rest = [os.path.basename(words[0]), *words[1:]]
     else:

@@ -41,7 +41,7 @@ class Session:
 
     def __init__(self, socket: str | None, access: str | None = None) -> None:
         if socket and access:
-            raise click.UsageError("--socket names a daemon on this machine and --access one on another: give one")
+            raise click.UsageError("--socket specifies a local daemon and --access a remote one: pass only one")
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
         self._has_warned = False
@@ -136,7 +136,7 @@ def as_answer(document: object, kind: type[Kind]) -> Kind:
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        raise ProtocolError(f"the daemon's answer cannot be read: {error}", advice="compare the versions") from None
+        raise ProtocolError(f"cannot parse the daemon's response: {error}", advice="compare the versions") from None
 
 
 def daemon_beside(path: str, role: str) -> Session | None:
@@ -167,7 +167,9 @@ def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable
 def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorator that adds --socket and --access to a command, and passes a Session as its first argument."""
 
-    @click.option("--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the usual places.")
+    @click.option(
+        "--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the standard locations."
+    )
     @click.option("--access", metavar="F", help="Access file of a daemon on another machine. Default: $TASKD_ACCESS.")
     @functools.wraps(function)
     def command(*args: Any, socket: str | None, access: str | None, **options: Any) -> Any:
@@ -180,4 +182,4 @@ def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
 def check_local(session: Session, what: str) -> None:
     """Raise UsageError unless the daemon is on this machine."""
     if sys.platform != "linux" or session.transport.is_remote:
-        raise click.UsageError(f"{what} works only on a machine of the cluster: log in to one with ssh")
+        raise click.UsageError(f"{what} works only on a machine in the cluster: log in to one with ssh")

@@ -66,7 +66,7 @@ def _head(live: Live, machine_count: int, width: int) -> list[str]:
             health = (f"▲ {text}", "yellow")
         else:
             words.append(text)
-    words.append(f"{clean(live.leader)} leads" if live.leader else "nobody leads")
+    words.append(f"{clean(live.leader)} leads" if live.leader else "no leader")
     words.append(time.strftime("%H:%M:%S", time.localtime(live.at)))
     return [_line([health, ("   ".join(words), None)], width)]
 
@@ -110,7 +110,7 @@ def _load_lines(live: Live, width: int) -> list[str]:
     if not texts:
         return ["no tasks are running or waiting"]
     if live.ended >= SPEED_MIN:
-        texts.append(f"{live.ended:,.0f} ending per second")
+        texts.append(f"{live.ended:,.0f} finishing per second")
     return [_line([(f"tasks: {', '.join(texts)}", None)], width), *_resource_lines(live, width)]
 
 

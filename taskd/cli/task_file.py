@@ -94,7 +94,7 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
     each = _as_texts(fields.pop("each")) if "each" in fields else None
     has_entries = not {"numbers", "items"}.isdisjoint(fields.get("array", ()))
     if each is not None and has_entries:
-        raise click.UsageError(f"[task.{name}]: `each` and `array` both list the tasks of a sweep: give one of them")
+        raise click.UsageError(f"[task.{name}]: `each` and `array` both list the tasks of a sweep: specify only one")
     after = _as_texts(fields.pop("after", []))
     task = with_address(TaskDraft(**fields, after=after))
     task = TaskDraft._make(map(_overridden, task, overrides))  # field by field

@@ -250,7 +250,7 @@ class Waiting:
         for entry in restarted[:ORIGINS_SHOWN_MAX]:
             self._progress.on_origins(entry.id, entry.origins[-1:])
         if len(restarted) > ORIGINS_SHOWN_MAX:
-            warn(f"{len(restarted):,} tasks in all were started again. `taskd show` shows where each started from")
+            warn(f"{len(restarted):,} tasks were restarted in total. `taskd show` shows where each resumed from")
 
     def _read_outcomes(self, sweep: TaskDetail) -> list[Result]:
         """Return a sweep's array tasks without their potentially large results and files.
@@ -315,7 +315,7 @@ class Waiting:
         """
         if self._is_timed_out:
             left = len(self._ids) - len(self.results)
-            warn(f"{plural(left, 'task')} of {len(self._ids):,} had not ended in time")
+            warn(f"{plural(left, 'task')} of {len(self._ids):,} did not finish in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is offline may have a different result")
         if self._progress.is_shown:
@@ -359,7 +359,7 @@ class Waiting:
         """Yield the summary lines for failures: first whole tasks and sweeps, then individually awaited array tasks."""
         top_level = [result for result in failures if result.index is None]
         if len(top_level) > FAILURES_SHOWN_MAX:
-            yield f"taskd: {len(top_level):,} tasks have not succeeded. These are the first {FAILURES_SHOWN_MAX}:"
+            yield f"taskd: {len(top_level):,} tasks did not succeed. These are the first {FAILURES_SHOWN_MAX}:"
         for result in top_level[:FAILURES_SHOWN_MAX]:
             first_line, _, details = sentence(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):

@@ -148,7 +148,10 @@ _OPTIONS = {
             "limits",
             multiple=True,
             metavar="NAME:N",
-            help="Run at most N tasks with this limit at once, for example matlab:5. own/NAME counts only your tasks.",
+            help=(
+                "Run at most N tasks with this limit concurrently, for example matlab:5. "
+                "own/NAME counts only your tasks."
+            ),
         ),
         _option("--priority", type=int, metavar="N", help="Order your own tasks: highest first. Default: 0."),
         _option("--delay", type=DURATION, metavar="TIME", help="Wait at least this long before starting."),
@@ -166,14 +169,14 @@ _OPTIONS = {
             "--grace",
             type=DURATION,
             metavar="TIME",
-            help="Time between TERM and KILL, at most 1h. Default: 5s, or 1m with --resume.",
+            help="Time between SIGTERM and SIGKILL, at most 1h. Default: 5s, or 1m with --resume.",
         ),
         _option("--retries", type=count(RETRIES_MAX), metavar="N", help="Retry a failed task up to N times."),
         _option(
             "--resume",
             is_flag=True,
             default=None,
-            help="Let each attempt and retry continue with all files of the one before it, on any machine.",
+            help="Let each attempt and retry continue with all files from the previous one, on any machine.",
         ),
         _option(
             "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."
@@ -181,7 +184,7 @@ _OPTIONS = {
         _option("--on-lost", type=click.Choice(["retry", "fail"]), help="What to do if the task's worker is lost."),
     ),
     "To find it again": (
-        _option("--name", help="Name the task. You can use the name in place of its id."),
+        _option("--name", help="Name the task. You can use the name in place of its ID."),
         _option(
             "-l",
             "--label",
@@ -192,7 +195,7 @@ _OPTIONS = {
             help="A label to find the task by.",
         ),
         _option(
-            "--notify", is_flag=True, default=None, help="Notify you when the task ends, or a scheduled run fails."
+            "--notify", is_flag=True, default=None, help="Notify you when the task finishes, or a scheduled run fails."
         ),
     ),
 }
@@ -269,9 +272,9 @@ def _warn_of_no_effect(task: TaskDraft, *, is_command: bool) -> None:
     if task.backoff is not None and is_command and not task.retries:
         warn("--backoff has no effect without --retries")
     if task.name == "last":
-        warn("other commands interpret `last` as your newest task, so they will find this task only by its id")
+        warn("other commands interpret `last` as your newest task, so they will find this task only by its ID")
     if task.at and float(task.at) < time.time() - PAST_S_MIN:
-        warn("the time of --at has passed, so the task may start at once")
+        warn("the time of --at has passed, so the task may start immediately")
 
 
 def _suggest_secrets(variables: Mapping[str, str]) -> None:
@@ -327,7 +330,7 @@ def prepare(
         input_path: The standard input file for all tasks, overriding their own.
     """
     if to and not any(task.fetch for task in tasks):
-        raise click.UsageError("--to is for the files of --fetch: name them, as in --fetch '*.csv'")
+        raise click.UsageError("--to requires --fetch: specify the files, as in --fetch '*.csv'")
     stdin = open_input(input_path) if input_path else None
     needs_packing = any(task.has_files or task.input is not None for task in tasks)
     if stdin is None and not needs_packing:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from taskd.client.submission import ArrayOptions, HttpOptions, Options
 
 _HOMES = {
-    "answers": ("Result",),
+    "responses": ("Result",),
     "async_client": ("AsyncClient", "AsyncHandle"),
     "client": ("Client", "Handle"),
     "endpoints": ("Filters",),

@@ -117,7 +117,7 @@ class Result(TaskResult, frozen=True):
         if detail.type:
             because = f": {detail.type}: {detail.message}" if detail.message else f": {detail.type}"
         elif self.signal is not None:
-            because = f": ended by signal {self.signal}"
+            because = f": killed by signal {self.signal}"
         elif self.exit_code is not None:
             because = f": exit code {self.exit_code}{because}"
         return TaskFailed(

@@ -110,7 +110,7 @@ class Handle(TaskReference["Client"]):
                     call = endpoints.explain(self.id)
                     found = answers.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
-            raise TimeoutError(f"task {short_id(self.id)} has not ended in time{why}")
+            raise TimeoutError(f"task {short_id(self.id)} did not finish in time{why}")
         assert self.known_result is not None
         return self.known_result
 

@@ -110,12 +110,12 @@ def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: Fal
     size = 0
     for number, task in enumerate(tasks, 1):
         if len(task) + 2 > BODY_BYTES_MAX:
-            raise ValueError(f"task {number} has {len(task):,} bytes, more than a request may hold")
+            raise ValueError(f"task {number} is {len(task):,} bytes, which exceeds the request size limit")
         is_full = len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX
         if is_linked():
             is_already_split = number > len(part) + 1
             if is_already_split or size + len(task) + 2 > BODY_BYTES_MAX:
-                raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
+                raise ValueError(f"task {number}: tasks that depend on each other must fit into one request")
         elif part and is_full:
             yield len(part), b"[%b]" % b",".join(part)
             part = []

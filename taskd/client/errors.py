@@ -57,7 +57,7 @@ class ApiError(TaskdError):
 class ConnectionLost(NoDaemon):
     """The connection closed before the response was complete. The request may or may not have taken effect."""
 
-    default_advice = "see whether the daemon still answers: taskd status"
+    default_advice = "check that the daemon is still responding: taskd status"
 
 
 class TaskError(TaskdError):

@@ -49,13 +49,13 @@ class Grid:
         self.note = next((axis.note for axis in self._axes if axis.note), "")
         self.pattern = next((axis.pattern for axis in self._axes if axis.pattern), "")
         if twice := next((name for name in self.names if self.names.count(name) > 1), ""):
-            raise ValueError(f"the name {twice} appears twice: give all its values at once, as in {twice}=1,2")
+            raise ValueError(f"the name {twice} appears twice: list all its values together, as in {twice}=1,2")
         if len(self.names) > NAMES_MAX:
-            raise ValueError(f"there are {len(self.names)} names, and {NAMES_MAX} are allowed")
+            raise ValueError(f"there are {len(self.names)} names, but at most {NAMES_MAX} are allowed")
         if self.count > ENTRIES_MAX:
             sizes = " x ".join(f"{len(axis.rows):,}" for axis in self._axes)
             raise ValueError(
-                f"{sizes} = {self.count:,} tasks, and a sweep has at most {ENTRIES_MAX:,}: split it into several"
+                f"{sizes} = {self.count:,} tasks, but a sweep can have at most {ENTRIES_MAX:,}: split it into several"
             )
 
     def rows(self) -> Iterator[list[str]]:
@@ -190,7 +190,7 @@ def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], di
         if "*" in text and not os.path.lexists(os.path.join(directory, text)):
             return f"no file matches {text} in {os.path.abspath(directory)}, so {name} gets that text"
         if _OTHER_RANGE.fullmatch(text) and not _MONTH.fullmatch(text):
-            return f"{text} is one value of {name}. A range needs ascending whole numbers, as in 1-5 or 0-100:10"
+            return f"{text} is one value of {name}. A range needs ascending integers, as in 1-5 or 0-100:10"
     return ""
 
 
@@ -219,10 +219,10 @@ def _read_csv(path: str) -> Axis:
         raise ValueError(f"{path} needs a first line with names, and a line for each task")
     names = tuple(name.strip() for name in numbered[0][1])
     if len(names) == 1 and re.search("[;\t]", names[0]):
-        raise ValueError(f"{path}: separate the values by commas")
+        raise ValueError(f"{path}: separate the values with commas")
     for name in names:
         _check_name(name)
     for line, row in numbered[1:]:
         if len(row) != len(names):
-            raise ValueError(f"{path}: line {line} has {len(row)} values, and the first line has {len(names)} names")
+            raise ValueError(f"{path}: line {line} has {len(row)} values, but the first line has {len(names)} names")
     return Axis(names, [row for _, row in numbered[1:]])

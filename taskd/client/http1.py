@@ -73,7 +73,7 @@ class ResponseReader:
         if not self.is_complete:
             next(self._parser, None)
         if self.is_complete and self._buffer:
-            raise ProtocolError("the daemon sent unexpected data after its answer")
+            raise ProtocolError("the daemon sent unexpected data after its response")
         parts = self._body_parts
         self._body_parts = []
         return parts
@@ -91,7 +91,7 @@ class ResponseReader:
             is_http = version.startswith("HTTP/1.") and code.isascii() and code.isdigit()
             if not is_http:
                 raise ProtocolError(
-                    f"the server at that address does not speak HTTP: it began with {status_line[:80]!r}"
+                    f"the server at that address does not speak HTTP: its response began with {status_line[:80]!r}"
                 )
             if code == "100":
                 self.has_continue = True
@@ -105,7 +105,7 @@ class ResponseReader:
             yield from self._read_chunks()
         elif length is not None:
             if not (length.isascii() and length.isdigit()):
-                raise ProtocolError(f"the length of the answer is not a number: {length[:80]!r}")
+                raise ProtocolError(f"invalid Content-Length in the response: {length[:80]!r}")
             yield from self._read_body(int(length))
         else:
             self.is_reusable = False
@@ -120,7 +120,7 @@ class ResponseReader:
             line = yield from self._read_until(b"\r\n", LINE_BYTES_MAX)
             digits = line.partition(";")[0].strip()
             if not digits or digits.strip(_HEXADECIMAL):
-                raise ProtocolError(f"not the size of a chunk: {digits[:80]!r}")
+                raise ProtocolError(f"invalid chunk size in the response: {digits[:80]!r}")
             size = int(digits, 16)
             yield from self._read_body(size)
             if size:
@@ -133,7 +133,7 @@ class ResponseReader:
         while (end := self._buffer.find(delimiter)) < 0 and len(self._buffer) < bytes_max:
             yield
         if not 0 <= end <= bytes_max - len(delimiter):
-            raise ProtocolError("a line or a chunk of the answer does not end where it should")
+            raise ProtocolError("a line or chunk in the response is too long or not terminated")
         text = self._buffer[:end].decode("latin-1")
         del self._buffer[: end + len(delimiter)]
         return text

@@ -68,5 +68,5 @@ def whole_id(task_id: object) -> str:
     """Return a full ID or UUID object as a string. Raises ApiError for anything else, such as "last" or a suffix."""
     text = str(task_id)
     if re.fullmatch(r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}", text) is None:
-        raise ApiError(404, "not_found", f"{text!r:.80} is not the full id of a task; Client.find takes short forms")
+        raise ApiError(404, "not_found", f"{text!r:.80} is not a full task ID; Client.find accepts short forms")
     return text

@@ -27,7 +27,7 @@ NAMED_MAX = 3
 ASKING_S_MAX = 10.0
 # (singular verb, plural verb, phrase), by directory state
 _PHRASES = {
-    "lost": ("is", "are", "lost, because {workers} had no room"),
+    "lost": ("is", "are", "lost, because {workers} ran out of disk space"),
     "gone": ("is", "are", "no longer on {workers}"),
     "unreachable": ("was", "were", "left on {workers}, which cannot be reached now"),
     "unknown": ("was", "were", "left on {workers}"),

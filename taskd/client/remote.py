@@ -83,7 +83,7 @@ class Remote:
                 details={"is_denied": True},
             )
         reason = error.strerror or str(error) or "the connection was closed"
-        return trouble_connecting(error, NoDaemon(f"no daemon answers at {self.url} ({reason})"))
+        return trouble_connecting(error, NoDaemon(f"no daemon is responding at {self.url} ({reason})"))
 
     def mismatch(self) -> NoDaemon:
         """Return the error for a certificate that does not match the fingerprint."""

@@ -74,7 +74,7 @@ class Deadline:
     def left_s(self) -> float | None:
         """Return the time remaining, at most STEP_S_MAX. Raises TimeoutError if the deadline has passed."""
         if self.is_over:
-            raise TimeoutError("the tasks have not ended in time")
+            raise TimeoutError("the tasks did not finish in time")
         return self.silence_s(0.0)
 
     def silence_s(self, least_s: float) -> float | None:
@@ -155,7 +155,7 @@ class LineSplitter:
         """
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         if len(self._partial_line) > LINE_BYTES_MAX:
-            raise ProtocolError("a line of the answer is too long")
+            raise ProtocolError("a line of the response is too long")
         if lines and lines[-1].startswith(b'{"error":'):
             raise error_from(503, lines[-1])
         return [line for line in lines if line]
@@ -180,9 +180,7 @@ def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSErro
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         return otherwise
     where = "this process" if error.errno == errno.EMFILE else "this machine"
-    return OSError(
-        error.errno, f"{where} has too many files open to connect to the daemon: raise the limit of open files"
-    )
+    return OSError(error.errno, f"{where} has too many files open to connect to the daemon: raise the open file limit")
 
 
 def error_from(status: int, body: bytes) -> ApiError:
@@ -196,7 +194,7 @@ def error_from(status: int, body: bytes) -> ApiError:
         error = document.get("error")
     if not isinstance(error, dict):
         text = body[:200].decode("utf-8", "replace").strip()
-        message = f"the daemon answered with status {status}" + (f": {text}" if text else "")
+        message = f"the daemon responded with status {status}" + (f": {text}" if text else "")
         return ApiError(status, f"http_{status}", message)
     code, problem, advice = (str(error.get(key, "")) for key in ("code", "message", "advice"))
     details = error.get("details")

@@ -136,7 +136,7 @@ def reason_of(result: Result) -> str:
     if not reason and result.error is not None:
         reason = f"{result.error.type}: {result.error.message}".rstrip(": ")
     if not reason and result.state == "failed":
-        reason = f"ended by signal {result.signal}" if result.signal else f"exit code {result.exit_code}"
+        reason = f"killed by signal {result.signal}" if result.signal else f"exit code {result.exit_code}"
     return "".join(reason.splitlines()[:1]).rstrip(":")
 
 
@@ -223,5 +223,5 @@ def memory_advice(results: Sequence[Result], reserved_bytes: float) -> str:
         return ""
     return (
         f"each task reserved {format_size(round(reserved_bytes))} of memory, and the largest used "
-        f"{format_size(peak_bytes)}: with less --memory, more can run at once"
+        f"{format_size(peak_bytes)}: with less --memory, more can run concurrently"
     )

@@ -183,7 +183,7 @@ def task_type(task: object) -> str:
         found = getattr(task, name, None)
         if isinstance(found, str) and found:
             return found
-    raise TypeError(f"{task!r} is not a task: name a handler or a @task function; for a command: submit_command")
+    raise TypeError(f"{task!r} is not a task: pass a handler name or a @task function; for a command: submit_command")
 
 
 def checked(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -176,14 +176,14 @@ class AnyTransport:
     def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
         """Return the error for a daemon that was silent for longer than the request allows."""
         deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
-        text = f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s"
+        text = f"the daemon at {self.path} did not respond within {call.timeout_s or TIMEOUT_S:g} s"
         if (call.method, call.target.partition("?")[0]) == ("POST", "/v1/tasks"):
-            text += ". It may still accept the tasks: look at `taskd list` before you submit them again"
+            text += ". It may still accept the tasks: check `taskd list` before you submit them again"
         return NoDaemon(text)
 
     def _connect_error(self, error: OSError) -> NoDaemon | OSError:
         """Return the error for a daemon socket that cannot be reached."""
-        missing = NoDaemon(f"no daemon answers on {self.path} any more ({error.strerror or error})")
+        missing = NoDaemon(f"the daemon on {self.path} is no longer responding ({error.strerror or error})")
         return trouble_connecting(error, missing)
 
 

@@ -26,7 +26,7 @@ def worker_path(path: str, field: str) -> str:
         return path
     if PureWindowsPath(path).drive:
         raise InvalidRequest(
-            f"{path} is on this computer, but workers run Linux: give a path in the task's directory", field=field
+            f"{path} is on this computer, but workers run Linux: specify a path in the task's directory", field=field
         )
     return str(path).replace("\\", "/")
 

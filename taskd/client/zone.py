@@ -24,7 +24,7 @@ def default_zone(*, has_cron: bool) -> str:
     zone = local_zone()
     if zone is None and has_cron:
         raise InvalidRequest(
-            "the clock of this machine matches no known time zone: name one, such as Europe/Berlin", field="zone"
+            "the clock of this machine matches no known time zone: specify one, such as Europe/Berlin", field="zone"
         )
     return zone or "UTC"
 

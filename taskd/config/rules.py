@@ -49,7 +49,7 @@ def switch() -> Rule:
 
 
 def whole(least: int, most: int) -> Rule:
-    allowed = f"a whole number from {least} " + (f"to {most:_}" if most < 1 << 62 else "up")
+    allowed = f"an integer from {least} " + (f"to {most:_}" if most < 1 << 62 else "up")
     return _within(least, most, int, allowed, int)
 
 
@@ -130,7 +130,9 @@ def file_path() -> Rule:
         if not isinstance(value, str):
             raise ValueError
         if KEY_MARK in value:
-            raise ValueError("this is the key itself, not a path: put it in a file with mode 0600 and name that file")
+            raise ValueError(
+                "this is the key itself, not a path: put it in a file with mode 0600 and specify that file"
+            )
         if not value:
             return ""
         path = os.path.expanduser(value)
@@ -223,7 +225,7 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
             raise ValueError
         for name in value:
             if name in reserved:
-                raise ValueError(f"{name} is a setting of its own")
+                raise ValueError(f"{name} is a separate setting")
             _read_item(names.read, name, name)
         return {name: _read_item(item.read, part, name) for name, part in value.items()}
 
@@ -255,4 +257,4 @@ def _read_item(read: Callable[[Any], Any], value: object, name: str) -> Any:
     try:
         return read(value)
     except ValueError as error:
-        raise ValueError(f"{name!r} is wrong" + (f": {error}" if str(error) else "")) from None
+        raise ValueError(f"{name!r} is invalid" + (f": {error}" if str(error) else "")) from None

@@ -91,12 +91,12 @@ def _read_table(value: object) -> dict[str, ServiceDeclaration]:
         try:
             declarations[name] = read_declaration(name, given if isinstance(given, dict) else {"url": given})
         except InvalidDeclaration as error:
-            raise ValueError(f"{name!r} is wrong: {error}") from None
+            raise ValueError(f"{name!r} is invalid: {error}") from None
         for type in declarations[name].types:
             if names_by_type.setdefault(type, name) != name:
                 raise ValueError(f"{names_by_type[type]!r} and {name!r} both have the type {type!r}")
     if len(names_by_type) > SERVICE_TYPES_MAX:
-        raise ValueError(f"they have more than {SERVICE_TYPES_MAX} types together")
+        raise ValueError(f"the services have more than {SERVICE_TYPES_MAX} types in total")
     return declarations
 
 

@@ -30,7 +30,7 @@ _PIB = 1 << 50
 _AMOUNT = rules.number(0, 1_000_000)
 _CAPPED_NAME = rules.text(
     r"(?!(gpu|cpu|slot|mem|memory|GPUs?|CPUs?)$)[\w./-]+",
-    "gpus, cpus, slots, or a resource of yours (not memory, which tasks use without reserving it)",
+    "gpus, cpus, slots, or a custom resource (not memory, which tasks use without reserving it)",
 )
 _AMOUNT_OR_NAMES = rules.one_or_list(
     _AMOUNT, rules.list_of(rules.text(r"[A-Za-z0-9_.:/-]{1,255}", "the name of a device"), 1000)
@@ -222,7 +222,7 @@ def load(
     if bool(config.api.certificate) != bool(config.api.certificate_key):
         sources.report_conflict(
             {"api.certificate": config.api.certificate, "api.certificate_key": config.api.certificate_key},
-            "name both the certificate and its key, or neither",
+            "specify both the certificate and its key, or neither",
         )
     sources.refuse_world_writable("worker.handler_path", config.worker.handler_path)
     sources.check()

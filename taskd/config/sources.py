@@ -158,7 +158,7 @@ class Sources:
         elsewhere = self._sections_with(_name(key))
         if not meant and elsewhere:
             return f"it belongs in [{elsewhere[0]}]"
-        return meant or "there are " + ", ".join(own)
+        return meant or "valid keys are " + ", ".join(own)
 
     def _variable_hint(self, section: str, name: str) -> str:
         """Suggest a setting for a variable with a wrong or missing section. Returns an empty string if none is
@@ -174,7 +174,7 @@ class Sources:
         sections = self._sections_with(section)
         if sections:
             return f"{section} belongs in a section: write it below [{sections[0]}]"
-        hint = did_you_mean(section, self._sections) or "there are " + ", ".join(self._sections)
+        hint = did_you_mean(section, self._sections) or "valid sections are " + ", ".join(self._sections)
         return f"[{_printable(section)}]: there is no such section; {hint}"
 
     def _sections_with(self, name: str) -> list[str]:

@@ -49,7 +49,7 @@ class Addresses:
             text = read_private(self._path)
             kept = _decode(text) if text is not None else _Kept()
         except (ConfigError, msgspec.DecodeError) as error:
-            log("warning", "the file of known addresses cannot be read", path=self._path, reason=str(error))
+            log("warning", "cannot read the known addresses file", path=self._path, reason=str(error))
             return
         now = monotonic()
         now_utc = time.time()
@@ -88,6 +88,6 @@ class Addresses:
         try:
             save_private(self._path, text.decode(), force=True)
         except ConfigError as error:
-            log("warning", "the file of known addresses cannot be written", reason=error.message)
+            log("warning", "cannot write the known addresses file", reason=error.message)
         else:
             self._saved = text

@@ -69,7 +69,7 @@ class ArchiveAccess:
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
                 if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
                     return os.dup(file.fileno())
-        raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
+        raise DiskFull("the worker's cache is too small for its tasks' files: increase [node] files_max")
 
     async def _download(self, name: str) -> None:
         """Download an archive through the file server, retrying for DOWNLOAD_RETRY_S while its source is unavailable.
@@ -132,7 +132,7 @@ async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: 
                 on_bytes(len(part))
             reader.verify()
         except FilesDamaged as error:
-            log("warning", "damaged task files are being fetched again", reason=error.message)
+            log("warning", "downloading corrupt task files again", reason=error.message)
             store.drop_damaged(name, descriptor)
             return False
     return True

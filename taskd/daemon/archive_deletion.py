@@ -148,7 +148,7 @@ class ArchiveDeletion:
                 for name in await asyncio.to_thread(archives.expired):
                     await asyncio.to_thread(archives.purge, name)
             except OSError as error:
-                log("error", "old files of tasks cannot be deleted", reason=str(error))
+                log("error", "cannot delete expired task files", reason=str(error))
 
     async def watch_old_archives(self) -> None:
         """Start the file server if the store has evictable archives, so that it can evict them when space is low."""

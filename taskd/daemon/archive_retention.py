@@ -92,7 +92,7 @@ class ArchiveRetention:
                 await old_copies.prune(self._files.access.store, self._store, self._metadata)
                 pause_s = min(self._pause_s(COPIES_S, began_at), PURGE_S)
             except (OSError, StoreError, Unavailable, Overloaded) as error:
-                log("error", "old files of tasks cannot be deleted", reason=str(error))
+                log("error", "cannot delete expired task files", reason=str(error))
 
     def _pause_s(self, usual_s: float, began_at: float) -> float:
         """Return how long to wait before repeating a scan that began at `started_at` and just finished.

@@ -96,7 +96,7 @@ class AuditLog:
             str(effect.node_id),
             time.monotonic(),
             "warning",
-            "attempt refused: its signature is missing or wrong",
+            "attempt rejected: missing or invalid signature",
             node=effect.node_id,
             message=effect.message,
             fence=effect.key.fence,
@@ -134,7 +134,7 @@ class AuditLog:
                 self._open()
             self._size_bytes += os.write(self._fd, line)
         except OSError as error:
-            text = "the audit file cannot be written"
+            text = "cannot write the audit file"
             self._error_log.log_throttled("", time.monotonic(), "error", text, path=self._path, reason=error.strerror)
 
     def close(self) -> None:

@@ -16,19 +16,19 @@ Fields = Mapping[str, object]
 LEADS = """{name} leads cluster "{cluster}". Ctrl-C stops it. In another terminal:
   taskd run -- hostname           run a command
   taskd status                    see machines and tasks
-  taskd key show --role worker    add a machine: type `taskd key import` there,
+  taskd key show --role worker    add a machine: run `taskd key import` there,
                                   paste the key, then taskd start --role worker"""
-OTHER = """Another cluster runs at {address}. To join it, press Ctrl-C here, then:
-  taskd key show --role worker    type this on that machine
-  taskd key import --force        type this here, and paste the key
+OTHER = """Another cluster is running at {address}. To join it, press Ctrl-C here, then:
+  taskd key show --role worker    run this on that machine
+  taskd key import --force        run this here, and paste the key
   taskd start --role worker"""
 
-SHARE = """Somebody else runs taskd on this machine too. Both use all its processors.
+SHARE = """Another user also runs taskd on this machine. Both use all of its CPUs.
 To share one cluster, let systemd run it. See
   docs/how-to/users-and-permissions.md"""
-NO_KEY = """This machine has no cluster key yet. Continue as soon as it has one:
-  taskd key show --role worker    type this on a machine of the cluster
-  taskd key import                type this here in a second terminal"""
+NO_KEY = """This machine has no cluster key yet. Startup continues once it has one:
+  taskd key show --role worker    run this on a machine in the cluster
+  taskd key import                run this here in a second terminal"""
 CALLS = "running calls ({calls}) have {seconds} s to finish. Press Ctrl-C again to interrupt them; they will run again"
 FILES = "waiting for the files of tasks ({tasks}). Press Ctrl-C again to discard them.\n  {progress}"
 
@@ -48,7 +48,7 @@ class ConsoleFormatter(logging.Formatter):
             "another cluster runs on this machine": SHARE,
             "looking for other schedulers": "looking for other schedulers of this cluster, {seconds} s",
             "waiting for the cluster key": NO_KEY,
-            "stopping": "stopping; commands that still run here are interrupted, and will run again",
+            "stopping": "stopping; commands still running here are interrupted, and will run again",
             "waiting for running calls": CALLS,
             "waiting for the files of tasks": FILES,
         }

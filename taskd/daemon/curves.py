@@ -40,7 +40,7 @@ class CurveProcess:
     async def answer(self, request: ApiRequest) -> ApiResponse:
         """Handle a SeriesQuery from the leader. Raises Forbidden."""
         if request.origin != "scheduler":  # The leader already authorized the caller.
-            raise Forbidden("only a scheduler may ask for the curves of tasks")
+            raise Forbidden("only a scheduler may request task curves")
         body = await self.read_attempt(_decode_query(request.body))
         return ApiResponse(content_type="application/octet-stream", body=body)
 
@@ -83,7 +83,7 @@ class CurveProcess:
             return await self._receive(process)
         except (OSError, EOFError) as error:
             await self.close()
-            raise Unavailable(f"the process that reads curves has failed: {error!r}") from None
+            raise Unavailable(f"the curve reader process failed: {error!r}") from None
 
     async def _receive(self, process: Process) -> bytes:
         """Wait for the subprocess's next response. Raises EOFError, TimeoutError."""

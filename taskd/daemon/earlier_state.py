@@ -41,7 +41,9 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
         if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
             continue
         if _is_in_use(other):  # Probably a clone of this machine with the same machine ID.
-            advice = f"if {other.name} was the name of this machine, stop both daemons and replace {path} by {other}"
+            advice = (
+                f"if this machine used to be called {other.name}, stop both daemons and replace {path} with {other}"
+            )
             log("warning", "this daemon starts with an empty state directory", advice=advice)
             continue
         raise _refusal(other, path, missing)
@@ -89,9 +91,9 @@ def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
     move = shlex.join(["mv", *map(str, moved), f"{path}/"])
     make = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing)])
     return ConfigError(
-        f"{path} has no state yet, but {earlier} has: {earlier.name} may be an earlier name of this machine.\n"
-        f"To keep those tasks and the node id, stop any daemon that uses them, and type:\n  {move}\n"
-        f"If they belong to another machine, or to start empty, type:\n  {make}"
+        f"{path} has no state yet, but {earlier} does: {earlier.name} may be an earlier name of this machine.\n"
+        f"To keep those tasks and the node ID, stop any daemon that uses them and run:\n  {move}\n"
+        f"If they belong to another machine, or to start empty, run:\n  {make}"
     )
 
 

@@ -93,8 +93,8 @@ def _probe(leader: FilesPort) -> Problem | None:
     except OSError as error:
         if error.errno in _LOCAL_ERRNOS:
             why = "all its local ports are in use" if error.errno == errno.EADDRNOTAVAIL else error.strerror
-            text = f"no task with files runs here, because this machine cannot open a connection: {why}"
+            text = f"tasks with files cannot run here because this machine cannot open a connection: {why}"
             return Problem("files_port", text, "find the program that has too many connections there: sudo ss -tanp")
-        text = f"no task with files runs here, because TCP port {leader.port} of the leader cannot be reached"
+        text = f"tasks with files cannot run here because TCP port {leader.port} of the leader cannot be reached"
         return Problem("files_port", text, f"open TCP port {leader.port} in the firewall of {leader.name}")
     return None

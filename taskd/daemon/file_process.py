@@ -120,14 +120,14 @@ class FileProcessMonitor:
         found = self._socket_file.problems() + self.leader_probe.problems(self.cluster.leader)
         check_disk = f"check the disk: findmnt -T {shlex.quote(str(self.directory))}; sudo dmesg | tail"
         if self._start_error:
-            text = f"the process that moves files cannot be started: {self._start_error}"
+            text = f"the file server cannot be started: {self._start_error}"
             found.append(Problem("file_server", text, SEE_LOG))
         elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
-            found.append(Problem("file_server", "the process that moves files does not answer", check_disk))
+            found.append(Problem("file_server", "the file server is not responding", check_disk))
         elif self._crashes.is_flapping(self.node.node_id, monotonic()):
-            found.append(Problem("file_server", "the process that moves files keeps exiting", SEE_LOG))
+            found.append(Problem("file_server", "the file server keeps exiting", SEE_LOG))
         elif monotonic() < self._fault_at + FAULT_S:
-            found.append(Problem("file_server", f"files cannot be stored or moved: {self._fault}", check_disk))
+            found.append(Problem("file_server", f"files cannot be stored or transferred: {self._fault}", check_disk))
         return [*found, *self._reported_problems]
 
     def copies_problems(self) -> dict[int | None, str]:
@@ -266,7 +266,7 @@ class FileProcessMonitor:
                 process_group=0,  # The daemon handles Ctrl-C.
             )
         except OSError as error:  # `run` retries.
-            log("error", "the process that moves files cannot be started", reason=str(error))
+            log("error", "the file server cannot be started", reason=str(error))
             self._start_error = str(error)
             self._control = None
             daemon_end.close()
@@ -299,7 +299,7 @@ class FileProcessMonitor:
 
         The next one starts only after it exits, so that processes do not pile up on a hung disk.
         """
-        log("error", "the process that moves files does not answer, and is being replaced")
+        log("error", "the file server is not responding; restarting it")
         self._has_hung = True
         if monotonic() < self._hung_at + STEADY_S:
             self._hung_again_at = monotonic()
@@ -355,7 +355,7 @@ class FileProcessMonitor:
         assert process is not None
         self._kill_and_clean_up()
         if not self._is_replaced:
-            log("error", "the process that moves files has ended", status=process.returncode)
+            log("error", "the file server exited", status=process.returncode)
             self._crashes.record_disconnect(self.node.node_id, monotonic())
 
     def _kill_and_clean_up(self) -> None:

@@ -69,7 +69,7 @@ class FileTransfers:
         Raises NotFound, WorkerUnreachable.
         """
         if not re.fullmatch("[0-9a-f]{32}", name):
-            raise NotFound("this is not the name of a stream", field="id")
+            raise NotFound("invalid stream name", field="id")
 
         async def receive() -> AsyncGenerator[bytes, None]:
             """Yield b"" once the stream is connected, and then its data."""
@@ -92,7 +92,7 @@ class FileTransfers:
         try:
             writer.write(request_head(stream, "client"))
             if await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), STREAM_SILENCE_S) != SWITCHED:
-                raise WorkerUnreachable("the worker has not sent the files", advice="see `taskd status`")
+                raise WorkerUnreachable("the worker did not send the files", advice="see `taskd status`")
             yield reader
         except (OSError, EOFError):
             raise WorkerUnreachable("the transfer from the worker was interrupted") from None
@@ -157,4 +157,4 @@ async def read_whole(response: aiohttp.ClientResponse) -> ApiResponse:
 
 def no_answer(error: Exception) -> Unavailable:
     """Build the error for a failed file server request."""
-    return Unavailable(f"the file process of this machine does not answer: {error!r}")
+    return Unavailable(f"the file server on this machine is not responding: {error!r}")

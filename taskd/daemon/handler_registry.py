@@ -48,7 +48,7 @@ def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, 
         for checker in checkers:
             if (mismatch := checker.check(params)) is None:
                 return
-        raise InvalidRequest(f"the params do not fit the handler {type!r}: {mismatch}", field="params")
+        raise InvalidRequest(f"the params do not match the handler {type!r}: {mismatch}", field="params")
 
     return defaults, check
 

@@ -162,7 +162,7 @@ class Https:
         advice = f"{remedy} {self._served_certificate.path}, then on that machine: taskd reload"
         if now < self._served_certificate.valid_from:
             advice = f"check the clock of that machine, or {advice}"
-        return [Problem("https", f"the certificate for HTTPS {reason}", advice, subject="expiry")]
+        return [Problem("https", f"the HTTPS certificate {reason}", advice, subject="expiry")]
 
     def _log_once(self, level: str, what: str, error: TaskdError) -> None:
         if error.message != self._logged_reason:
@@ -182,7 +182,7 @@ def _listen(address: str) -> socket.socket:
         made = listener(*split_address(address))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise AlreadyRunning(f"another process listens at {address}") from None
-        raise ConfigError(f"[api] listen: cannot listen at {address}: {error.strerror or error}") from None
+            raise AlreadyRunning(f"another process is listening on {address}") from None
+        raise ConfigError(f"[api] listen: cannot listen on {address}: {error.strerror or error}") from None
     made.setblocking(False)
     return made

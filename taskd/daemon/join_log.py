@@ -42,8 +42,8 @@ async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
         fields = {"tried": ", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off"}
         if found := mesh.dial_errors.sentences(monotonic()):
             fields["found"] = "; ".join(found)
-        text = "no scheduler reached: start one, or name one with --join HOST if multicast is blocked"
+        text = "no scheduler reached: start one, or specify one with --join HOST if multicast is blocked"
         if DialCause.NO_ANSWER in mesh.dial_errors.causes(monotonic()):
-            text = "no scheduler reached: start the one that does not answer, or open its port in the firewall"
+            text = "no scheduler reached: start the one that is not responding, or open its port in the firewall"
         log("warning", text, **fields)
         wait_s = min(wait_s * 4, REPEAT_S_MAX)

@@ -26,7 +26,7 @@ async def ask_local_worker(own_socket: str, request: ApiRequest, wait_s: float) 
     """
     path = str(Path(own_socket).with_name(ROLE_SOCKET_NAMES["worker"]))
     no_worker = Unavailable(
-        f"services register at a worker, and none responds at {path}",
+        f"services register with a worker, but none is responding at {path}",
         advice="start the worker on this machine, or send the request on a worker's machine",
     )
     if path == own_socket:

@@ -86,7 +86,7 @@ class _Handler(logging.StreamHandler[IO[str]]):
             self._dropped += 1
             return
         if self._dropped:
-            event = "lines were dropped, because nothing has read the log"
+            event = "lines were dropped because nothing was reading the log"
             extra = {"fields": {"lines": self._dropped}}
             super().emit(_logger.makeRecord(_logger.name, logging.WARNING, "", 0, event, (), None, extra=extra))
             self._dropped = 0

@@ -44,7 +44,7 @@ class StateLossCheck:
         self._expected = _read_marker(self._path)
         self._advice = (
             "start a scheduler that has them, or restore a backup. "
-            f"To continue without them, type on that machine: rm {shlex.quote(str(self._path))}"
+            f"To continue without them, run on that machine: rm {shlex.quote(str(self._path))}"
         )
         self._was_lost = False
         self._log_change()
@@ -61,7 +61,7 @@ class StateLossCheck:
             await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected is None else POLL_S)
             self._log_change()
             if self._is_lost() and not await asyncio.to_thread(os.path.exists, self._path):
-                log("warning", "this scheduler continues without the tasks that it has lost")
+                log("warning", "this scheduler is continuing without its lost tasks")
                 self._expected = None
                 self._was_lost = False
             if self._expected is None:

@@ -175,7 +175,7 @@ class Daemon:
                     return keys
                 event, advice = "waiting for the cluster key", "import it with `taskd key import`"
             except DiskHangs:
-                event, advice = "waiting for the disk of the cluster key", "check its disk, which does not answer"
+                event, advice = "waiting for the disk of the cluster key", "check its disk, which is not responding"
             if event != reported:
                 reported = event
                 log("warning", event, path=str(self._key_path), advice=advice)
@@ -207,9 +207,7 @@ class Daemon:
         """Load the key file, or return None if there is none. Raises ConfigError."""
         keys = load_keys(self._key_path)
         if keys is not None and "scheduler" in self._roles and not isinstance(keys.current, SchedulerKey):
-            raise ConfigError(
-                f"{self._key_path} holds a worker key: a scheduler needs the scheduler key of the cluster"
-            )
+            raise ConfigError(f"{self._key_path} holds a worker key: a scheduler needs the cluster's scheduler key")
         return keys
 
     async def _serve(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> int:
@@ -321,7 +319,7 @@ class Daemon:
             if work is not None:
                 work.stop_starting()
             if not await wait_until_stopped(shell, work, reporter, grace_s, longest_s):
-                log("error", "some tasks did not end in time")
+                log("error", "some tasks did not stop in time")
                 return 1
         shell.subscriptions.close()  # Waiting clients get a response before the socket closes.
         status, reason = shell.exited.result()

@@ -22,7 +22,7 @@ CHECK_S = 1.0
 LEADER_CHECKS = 5
 ADVICE = (
     "do not stop this scheduler yet: its open files are the only copy of the tasks. On that machine, save them with "
-    "`taskd backup FILE`. Then stop it, type `taskd restore FILE --force`, and start it. Files that were only renamed "
+    "`taskd backup FILE`. Then stop it, run `taskd restore FILE --force`, and start it. Files that were only renamed "
     "can be moved back with mv instead. Copying them back does not help"
 )
 
@@ -39,7 +39,7 @@ class RemovalCheck:
         if not self._shell.is_store_removed:
             return []
         if self._has_other_copy(LEADER_CHECKS):
-            return [Problem("database", self._text, "start this scheduler again when it has ended", subject="removed")]
+            return [Problem("database", self._text, "start this scheduler again after it exits", subject="removed")]
         return [Problem("database", f"{self._text}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:

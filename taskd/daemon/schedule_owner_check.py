@@ -52,7 +52,7 @@ class AccessCheck:
     async def answer(self, request: ApiRequest) -> ApiResponse:
         """Respond with status GONE if this node would reject the caller. Raises Forbidden."""
         if request.origin != "scheduler":
-            raise Forbidden("only schedulers may ask about the users of a node")
+            raise Forbidden("only schedulers may query a node's users")
         await self._lookups.acquire()
         lookup = asyncio.wrap_future(in_own_thread(partial(self._is_accepted, request.caller)))
         lookup.add_done_callback(lambda _: self._lookups.release())

@@ -95,9 +95,11 @@ class SystemdReporter:
                 self._notifier.watchdog()
             if trouble != self._trouble:
                 if trouble:
-                    log("error", "this daemon does not respond; it will be restarted if that continues", reason=trouble)
+                    log(
+                        "error", "this daemon is not responding; it will be restarted if this continues", reason=trouble
+                    )
                 else:
-                    log("info", "this daemon responds again")
+                    log("info", "this daemon is responding again")
                 self._trouble = trouble
             await asyncio.sleep(min(every_s, UNWELL_POLL_S) if trouble else every_s)
 
@@ -112,7 +114,7 @@ class SystemdReporter:
     def stopping(self, within_s: float) -> None:
         """Report that the daemon is stopping, and ask the service manager to wait for `within_s`."""
         running = self._worker.running_count if self._worker is not None else 0
-        text = f"stopping: {_count(running)} to end" if running else "stopping"
+        text = f"stopping: {_count(running)} to finish" if running else "stopping"
         self._notifier.stopping(text, within_s)
 
     def _report_status(self) -> None:
@@ -171,7 +173,7 @@ class HealthCheck:
         if silence_s > self._silence_s_max:
             return f"a connected peer was silent for {silence_s:.0f} s"
         if not await self._is_answered():
-            return f"the daemon's own socket {self._socket} does not answer"
+            return f"the daemon's own socket {self._socket} is not responding"
         return ""
 
     async def _is_answered(self) -> bool:

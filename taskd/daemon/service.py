@@ -203,17 +203,19 @@ class DaemonService:
             raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
         if self._backups is None:
             raise Conflict(
-                "the daemon that answers here is a worker, and has nothing to back up. "
+                "this daemon is a worker and has nothing to back up. "
                 "Start this machine's scheduler if it has one, or make the backup where a scheduler runs"
             )
         if (lost := self.problems.own_problem(LOST_STATE)) is not None:
-            raise Conflict(f"no backup is made, because it could replace a good one: {lost.text}. First {lost.advice}")
+            raise Conflict(
+                f"refusing to make a backup, because it could replace a good one: {lost.text}. First {lost.advice}"
+            )
         return self._backups.parts()
 
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
         if self._runners is None:
             raise Conflict(
-                "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
+                "this daemon runs no tasks, so there is nothing to pause. Run `taskd pause` on the machine of a "
                 "worker, or `taskd node drain NAME` here"
             )
         return await self._runners.availability.set_pause(self._shell, self._runners.offer, user, wanted)

@@ -472,7 +472,7 @@ class Shell:
                 try:
                     await journal.sync()
                 except (OSError, StoreError) as error:
-                    log("error", "the journal cannot be written safely to disk", reason=str(error))
+                    log("error", "the journal cannot be synced to disk", reason=str(error))
                 failpoints.hit("journal.sync.after")
 
     def close(self) -> None:

@@ -146,7 +146,7 @@ async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: St
         except (DirectoryHangs, OSError) as error:
             if not is_logged:
                 log("error", "waiting for the user directory service", reason=str(error))
-                startup.waits_for("the user directory service (for example LDAP), which does not answer")
+                startup.waits_for("the user directory service (for example LDAP), which is not responding")
             is_logged = True
         else:
             return users
@@ -473,7 +473,7 @@ async def join_cluster(parts: Parts) -> None:
     await mesh.start()
     resources.stack.push_async_callback(mesh.stop, "stopping")
     for moved in parts.service.moved_ports():
-        log("info", "the usual port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
+        log("info", "the default port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
     parts.background.start(addresses.keep_saving())
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)

@@ -121,7 +121,7 @@ class StateDirectory:
         if lock is None:
             raise AlreadyRunning(
                 f"another daemon{_holder(directory / LOCK_NAME)} uses {directory}: "
-                "stop it first, or give this one a directory of its own with --state-dir"
+                "stop it first, or give this one its own directory with --state-dir"
             )
         self._locks.append(lock)
 
@@ -153,8 +153,8 @@ def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
         return identity
     if wanted_id not in (0, identity.node_id):
         raise ConfigError(
-            f"node id {wanted_id} was requested, but {state.main} belongs to node {identity.node_id}: "
-            "leave the id out, or give the new node a directory of its own with --state-dir",
+            f"node ID {wanted_id} was requested, but {state.main} belongs to node {identity.node_id}: "
+            "omit the ID, or give the new node its own directory with --state-dir",
             field="node.id",
         )
     return identity
@@ -173,7 +173,7 @@ def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
         instant_utc(identity.first_start, now_utc)  # Raises ValueError for an invalid timestamp.
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
-            f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's id"
+            f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's ID"
         ) from None
     return identity
 
@@ -193,8 +193,8 @@ def _new_identity(state: StateDirectory, wanted_id: int, now_utc: float) -> Iden
     node_id = wanted_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:
         raise ConfigError(
-            f"the clock says {format_instant(max(now_utc, 0.0))}: set it, because a new node's id is made from the "
-            "time, or choose the id with --node-id",
+            f"the clock says {format_instant(max(now_utc, 0.0))}: set it, "
+            "because a new node's ID is derived from the time, or choose the ID with --node-id",
             field="node.id",
         )
     store_id = "" if "scheduler" in state.roles else secrets.token_hex(16)
@@ -231,7 +231,9 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
             os.makedirs(directory, mode=0o755 if directory == paths.SYSTEM.runtime else 0o700, exist_ok=True)
     place = _claim(paths.checked_socket_path(path))
     if place is None:
-        raise AlreadyRunning(f"another daemon answers on {path}: stop it first, or choose another place with --socket")
+        raise AlreadyRunning(
+            f"another daemon is listening on {path}: stop it first, or choose another path with --socket"
+        )
     return place
 
 

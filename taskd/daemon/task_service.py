@@ -120,7 +120,7 @@ class DaemonTasks:
         has_copies = await self.protect_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
-                "new tasks are refused: no standby takes a copy of their files, and min_replicas requires one"
+                "new tasks are refused: no standby accepts a replica of their files, but min_replicas requires one"
             )
         receipt = await self._submit(tasks, run, may_use_reserve)
         return receipt if has_copies else Receipt(receipt.known, "local")
@@ -289,7 +289,7 @@ class DaemonTasks:
         problem = leader.lifecycle.copy_problem(task) if leader is not None else ""
         progress = task.progress or NO_PROGRESS
         if progress.is_store_full:
-            problem = f"its results wait for room in the file store. {FREE_ADVICE}"
+            problem = f"its results are waiting for space in the file store. {FREE_ADVICE}"
         origin = origin_line(task.record.attempts[-1]) if task.key is not None else ""
         if not (progress.line or progress.phase or problem or origin):
             return None

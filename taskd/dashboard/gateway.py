@@ -122,7 +122,7 @@ class Gateway:
         try:
             user = user_of(remote, local) if remote and local else None
         except OSError as error:
-            self._log_once(f"refused a connection, because the kernel does not say which user it is ({error.strerror})")
+            self._log_once(f"refused a connection, because the kernel cannot identify its user ({error.strerror})")
             return False
         if user is not None and user not in self._allowed_uids:
             name = user_name(user)
@@ -144,11 +144,11 @@ class Gateway:
         is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
         is_own = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
         if not is_own or headers.get("Origin", f"http://{host}") != f"http://{host}":
-            raise Forbidden("another page has sent this request")
+            raise Forbidden("this request came from another page")
 
     def _check_secret(self, request: web.BaseRequest) -> None:
         if not self._session.accepts(",".join(request.headers.getall("Authorization", ()))):
-            raise Unauthorized("this page belongs to a dashboard that has ended; run `taskd dashboard` again")
+            raise Unauthorized("this page belongs to a dashboard that has exited; run `taskd dashboard` again")
 
     # -- Request handlers ----------------------------------------------------------------------------------------------
 
@@ -185,7 +185,7 @@ class Gateway:
         if secret is None:
             if not self._session.has_code(_now()):  # Only this user can connect, so no other user can trigger this.
                 self._log(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
-            raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
+            raise Unauthorized("this address no longer works; `taskd dashboard` printed a new one")
         return _json({"secret": secret})
 
     async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
@@ -224,7 +224,7 @@ class Gateway:
         try:
             answer = await self._daemon.forward(request.method, request.raw_path, headers, body)
         except OSError as error:
-            raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it does not answer'}") from error
+            raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it is not responding'}") from error
         try:
             # The daemon rejected the token of the access file. After a 401, the page would assume that its own secret
             # is wrong.

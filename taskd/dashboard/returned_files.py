@@ -101,7 +101,7 @@ class ReturnedArchives:
         if archive.file.tell():
             archive.index()
         if archive.count != 1:
-            raise NotFound("; ".join(packed.warnings) or f"the directory of the task has no such file now: {name}")
+            raise NotFound("; ".join(packed.warnings) or f"the task's directory no longer has this file: {name}")
         return archive
 
     def _cached_or_downloaded(self, task_id: str) -> ReturnedArchive:
@@ -133,6 +133,6 @@ async def _in_thread(download: Callable[[], ReturnedArchive]) -> ReturnedArchive
         return await asyncio.wrap_future(in_own_thread(download))
     except OSError as error:
         raise TaskdError(
-            f"the files cannot be kept in {tempfile.gettempdir()}: {error.strerror or error}",
+            f"the files cannot be stored in {tempfile.gettempdir()}: {error.strerror or error}",
             advice="get them with `taskd fetch`",
         ) from None

@@ -194,7 +194,7 @@ def _current_header(member: Member, descriptor: int) -> Header:
     status = os.fstat(descriptor)
     mode = status.st_mode
     if not stat.S_ISREG(mode):
-        raise InvalidRequest(f"{member.path} is not a file any more: try again")
+        raise InvalidRequest(f"{member.path} is no longer a regular file: try again")
     if sys.platform == "win32":  # Windows has no execute bit, so infer it from the content.
         mode = stat.S_IFREG | (0o755 if os.read(descriptor, 4).startswith(PROGRAM_STARTS) else 0o644)
         os.lseek(descriptor, 0, os.SEEK_SET)

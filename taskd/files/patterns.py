@@ -66,7 +66,7 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
         is_over_budget = not expansions
         adds_too_many = len(expansions) > 1 and len(words) > braces.WORDS_MAX
         if is_over_budget or adds_too_many:
-            text = f"with {pattern!r}, braces make more than {braces.WORDS_MAX:,} patterns, or too much text"
+            text = f"with {pattern!r}, braces expand to more than {braces.WORDS_MAX:,} patterns, or too much text"
             raise InvalidRequest(f"{text}: use a wildcard such as *", field="fetch")
     return words
 

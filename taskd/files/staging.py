@@ -169,7 +169,8 @@ class Staging:
                 missing += islice((f"{after_files.DIRECTORY}/{task.directory}/{name}" for name in names), NAMED_MAX + 1)
         if missing_count > 0:
             self.missing_inputs_warning = (
-                f"{after_files.DIRECTORY}/ lacks {missing_count:,} of the matching files, which an earlier task was "
+                f"{after_files.DIRECTORY}/ is missing {missing_count:,} of the matching files, "
+                "which an earlier task was "
                 f"sent and did not change: {short_list(missing, NAMED_MAX)}. If this task needs them, add --send"
             )
 

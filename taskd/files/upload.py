@@ -79,7 +79,7 @@ class StoreConnection:
         with contextlib.suppress(ConnectionError, FileNotFoundError):
             status, text = self._exchange(self._head(method, name, size_bytes), write)
         if status != 200:
-            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon does not answer"
+            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon is not responding"
             raise _ERRORS.get(status, TaskdError)(problem)
 
     def _head(self, method: str, name: str, size_bytes: int) -> bytes:

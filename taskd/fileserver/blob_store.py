@@ -430,7 +430,7 @@ class ArchiveStore:
         if (deletion := self.tombstones.get(name)) is not None:
             return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_utc)}")
         return NotFound(
-            f"no scheduler that answers has an intact copy of the files {name}",
+            f"no reachable scheduler has an intact copy of the files {name}",
             advice="if no other scheduler has one, submit the task again",
         )
 
@@ -647,7 +647,8 @@ class ArchiveStore:
     def _store_full_error(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
         """Build the error for an exhausted quota."""
         return DiskFull(
-            f"no room for these files ({format_size(size)}): {self._limit_text()}, and {part} is full. {advice}",
+            f"not enough space for these files ({format_size(size)}): {self._limit_text()}, and {part} is full. "
+            f"{advice}",
             details=details,
         )
 
@@ -657,8 +658,8 @@ class ArchiveStore:
         For a rejected download, `free_bytes_needed` tells the worker how much free space is required.
         """
         return DiskFull(
-            f"the disk of {self._directory} on {self.node_name} is nearly full: these files need "
-            f"{format_size(size)}, and it has room for {format_size(max(0, free))}. Make room there",
+            f"the disk of {self._directory} on {self.node_name} is nearly full: these files need {format_size(size)}, "
+            f"but only {format_size(max(0, free))} is available. Free up space there",
             details={"free_bytes_needed": size} if self._is_cache else {},
         )
 
@@ -799,5 +800,5 @@ def _raising_disk_full(node_name: str) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(f"the disk for files on {node_name} is full: make room there") from None
+            raise DiskFull(f"the disk for files on {node_name} is full: free up space there") from None
         raise

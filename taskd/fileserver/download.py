@@ -124,7 +124,7 @@ async def send_growing_file(
             return response
     if request.transport is not None:
         request.transport.abort()
-    raise ConnectionResetError("the download has broken off")  # Must not count as a successful request.
+    raise ConnectionResetError("the download was interrupted")  # Must not count as a successful request.
 
 
 async def _send_range(

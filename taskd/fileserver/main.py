@@ -222,7 +222,7 @@ class FileProcess:
         api = setup.config.api
         self.authenticator = unix_auth.UnixAuthenticator(self._users, api.socket_group, api.socket_mode)
         self.restricted_users = api.restricted_users  # Their tasks cannot use files.
-        self.failures = FailedRequests("the process that moves files")
+        self.failures = FailedRequests("the file server")
         self.connections: Counter[str] = Counter()  # by source
         self.worker_connections: set[FilesConnection] = set()  # the connections with a worker key
         self._stream_ends: Counter[str] = Counter()  # by source; not counted in `connections`
@@ -539,7 +539,7 @@ class FileProcess:
         """Send a request to the leader and relay its response. Oversized or unsized responses are rejected."""
         async with self._other_schedulers.ask(self._other_schedulers.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
-                raise self._other_schedulers.leader().error("the leader's answer is too long")
+                raise self._other_schedulers.leader().error("the leader's response is too long")
             body = await response.read()
             return web.Response(status=response.status, body=body, content_type="application/json")
 
@@ -590,7 +590,9 @@ class FileProcess:
         try:
             await asyncio.wait_for(self._replicas.fetch(name), FETCH_S)
         except TimeoutError:
-            raise Unavailable(f"no other scheduler has sent the files {name} in time", details={"node": ""}) from None
+            raise Unavailable(
+                f"timed out fetching the files {name} from another scheduler", details={"node": ""}
+            ) from None
 
     async def _replicate_and_count(self, name: str) -> web.Response:
         """Renew and replicate an archive that a new task needs, and respond with its replica count."""
@@ -612,7 +614,7 @@ def _kind_of(request: web.BaseRequest) -> str:
     if request.path.startswith(STREAMS_PATH):
         return "streams"
     if request.path.endswith(SIZE_CHECK_NAME):
-        return "checks for room"
+        return "space checks"
     if request.method == "PUT":
         if replication.USED_HEADER in request.headers:
             return "copies"
@@ -620,7 +622,7 @@ def _kind_of(request: web.BaseRequest) -> str:
         return "uploads of results" if is_result else "uploads"
     if request.method == "GET":
         return "lists" if request.path.endswith(("/", LISTING_NAME)) else "downloads"
-    return "deletions" if request.method == "DELETE" else "look-ups"
+    return "deletions" if request.method == "DELETE" else "lookups"
 
 
 def _fault(directory: Path) -> str:

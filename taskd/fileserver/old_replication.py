@@ -149,4 +149,4 @@ class OldReplicas:
             try:
                 return msgspec.msgpack.decode(await response.read(), type=kind)
             except ValueError:
-                raise port.error(f"the answer of {port.name} about its files is damaged") from None
+                raise port.error(f"{port.name} sent a malformed response about its files") from None

@@ -205,7 +205,7 @@ class Copies:
             except Conflict:
                 problem = port.error(f"the files {name} arrived damaged from {port.name}")
             except TooSlow:
-                problem = port.error(f"{port.name} has stopped sending the files {name}")
+                problem = port.error(f"{port.name} stopped sending the files {name}")
         raise problem
 
     async def _follow_upload(self, name: str) -> None:
@@ -222,7 +222,7 @@ class Copies:
             if response.status == HTTPStatus.NOT_FOUND:
                 raise await _deletion_in(response) or NotFound()
             if response.status != HTTPStatus.OK:
-                raise port.error(f"{port.name} does not send the files {name}: {response.status}")
+                raise port.error(f"{port.name} did not send the files {name}: {response.status}")
             theirs_utc = float(response.headers.get(USED_HEADER, inf))
             if self._store.is_cleaned_copy(name, theirs_utc):
                 raise NotFound
@@ -341,7 +341,7 @@ class Copies:
         lacking.update((name, theirs[name]) for name in only_theirs)
         if only_ours:
             archives = _archive_count_text(len(only_ours))
-            return f"{port.name} lacks {archives}: if that persists, make room for them there"
+            return f"{port.name} is missing {archives}: if this persists, free up space there"
         if only_theirs:
             return f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
         return ""
@@ -394,7 +394,7 @@ def _idle_timeout() -> aiohttp.ClientTimeout:
 
 
 def _archive_count_text(count: int) -> str:
-    return f"{count:,} archive{'s' if count > 1 else ''} with files of tasks"
+    return f"{count:,} archive{'s' if count > 1 else ''} of task files"
 
 
 async def _single_flight(

@@ -138,4 +138,4 @@ def _reason(error: BaseException) -> str:
         error = error.__cause__ or error
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
-    return str(error) or "no answer"
+    return str(error) or "no response"

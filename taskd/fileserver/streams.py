@@ -151,6 +151,6 @@ class StreamRelay:
         finally:
             del self._unpaired_ends[name]
         if not joined.done():
-            text = f"the task's machine has not answered within {JOIN_TIMEOUT_S:.0f} s"
+            text = f"the task's machine did not respond within {JOIN_TIMEOUT_S:.0f} s"
             raise Unavailable(text, details={"node": ""})
         return joined.result()

@@ -28,7 +28,7 @@ class ServiceDaemons:
         for role in roles:
             if self._property(role, "LoadState") == "masked":
                 systemctl = "sudo systemctl" if self.is_system else "systemctl --user"
-                raise ConfigError(f"the {role} is masked", advice=f"first type `{systemctl} unmask {self._unit(role)}`")
+                raise ConfigError(f"the {role} is masked", advice=f"first run `{systemctl} unmask {self._unit(role)}`")
 
     def start(self, steps: Steps, roles: Sequence[str], read_at_start: Sequence[Path], *, has_changed: bool) -> None:
         """Start these roles, and restart each daemon that is running with an outdated program, unit, key or settings.

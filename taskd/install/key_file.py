@@ -17,7 +17,7 @@ def check_same_cluster(path: Path, keys: Keys) -> None:
         sudo = "sudo " if os.geteuid() == 0 and path.is_relative_to(paths.SYSTEM.state) else ""
         raise ConfigError(
             f"this machine belongs to another cluster, {before.current.fingerprint}. To move it to this one, "
-            f"stop taskd there and delete its key {path}, or type there: {sudo}taskd uninstall --purge --role ROLE"
+            f"stop taskd there and delete its key {path}, or run there: {sudo}taskd uninstall --purge --role ROLE"
         )
 
 
@@ -48,6 +48,6 @@ def store_key(path: Path, keys: Keys) -> bool:
     if before is not None and (before.role, keys.role) == ("scheduler", "worker"):
         if before.current.fingerprint == keys.current.fingerprint:
             return False
-        raise ConfigError(f"{path} holds a scheduler key, and this is a worker key; use --force to replace it")
+        raise ConfigError(f"{path} contains a scheduler key, and this is a worker key; use --force to replace it")
     keys.save(path, force=before is not None and before.current.fingerprint in keys.lineage)
     return True

@@ -118,7 +118,7 @@ class Readiness:
             except _NO_ANSWER as error:
                 reason = self.daemons.status_text(role) or getattr(error, "problem", str(error))
                 missing = Missing(
-                    f"the {role} does not answer ({reason})", self.daemons.log_command(role), may_pass=True
+                    f"the {role} is not responding ({reason})", self.daemons.log_command(role), may_pass=True
                 )
             if missing is not None:
                 return self._stopped_role() or missing
@@ -137,7 +137,7 @@ class Readiness:
             if problem.kind == NO_LEADER and problem.node_id is None:
                 return Missing(problem.text, self._advice_without_leader(problem.advice), may_pass=True)
         if not cluster.by_leader:
-            return Missing("the leader does not answer", status, may_pass=True)
+            return Missing("the leader is not responding", status, may_pass=True)
         if cluster.refuses:
             return Missing(cluster.refuses, status, may_pass=True)
         if role == "worker":

@@ -72,7 +72,7 @@ def _first_use() -> str:
     A user who ran sudo was just added, which takes effect at the next login. Root may have to add someone.
     """
     if os.environ.get("SUDO_UID", "0") != "0":
-        return "log in again, and type taskd run -- hostname"
+        return "log in again, and run: taskd run -- hostname"
     if not socket_group.members():
         return socket_group.command_to_add(["USER"])
     return "taskd run -- hostname"

@@ -133,7 +133,7 @@ def run_program(*command: str) -> subprocess.CompletedProcess[str]:
     except FileNotFoundError:
         raise StepFailed(f"there is no {command[0]} on this machine: taskd's service needs systemd") from None
     except subprocess.TimeoutExpired:
-        raise StepFailed(f"`{' '.join(command)}` did not end within {COMMAND_TIMEOUT_S:.0f} s") from None
+        raise StepFailed(f"`{' '.join(command)}` did not finish within {COMMAND_TIMEOUT_S:.0f} s") from None
 
 
 def is_active(*systemctl_words: str) -> bool:

@@ -83,7 +83,7 @@ class SystemService:
         if user_roles and user_places is None:
             raise ConfigError(
                 "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
-                "service exists too. To continue without its tasks, first type without sudo: "
+                "service exists too. To continue without its tasks, first run without sudo: "
                 f"taskd uninstall --role {','.join(user_roles)}"
             )
         if missing := [role for role in user_roles if role not in request.roles]:
@@ -192,7 +192,7 @@ class SystemService:
         in_use = [other for other in other_roles if other in self.enabled_roles() or self._is_active(other)]
         if in_use and is_purge:
             raise ConfigError(
-                f"{unit(in_use[0])} is installed or runs too, and uses the same settings and key: remove it first, "
+                f"{unit(in_use[0])} is also installed or running, and uses the same settings and key: remove it first, "
                 f"with `taskd uninstall --role {in_use[0]}`"
             )
         roles_with_state = [other for other in other_roles if (steps.root / DAEMON_STATE / other).exists()]
@@ -380,7 +380,7 @@ class SystemService:
         if self._is_package_installed() and list(program) == [PROGRAM]:
             return self._use_units_of_package([file for file in wanted if file.path != NEEDRESTART])
         if self._is_package_installed():
-            steps.report("skip", f"the Debian package. To run the service from it, type this command with {PROGRAM}")
+            steps.report("skip", f"the Debian package. To run the service from it, run this command with {PROGRAM}")
         written = [steps.write(file.path, file.text) for file in wanted]
         return any(written)
 

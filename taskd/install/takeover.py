@@ -68,7 +68,8 @@ def check_idle(places: paths.Places) -> None:
     """Raise Conflict if the daemons that use this state directory are running tasks."""
     if _daemon_pids(places) and (running := _running_tasks(places)):
         raise Conflict(
-            f"your current daemon is running tasks on this machine: {running}. Try again when they have ended, or stop "
+            f"your current daemon is running tasks on this machine: {running}. Try again when they have finished, "
+            "or stop "
             "that daemon, which starts them again later: with Ctrl-C, or `systemctl --user stop 'taskd*'`"
         )
 
@@ -81,7 +82,7 @@ def stop_daemons(steps: Steps, places: paths.Places) -> None:
     """Stop the daemons that use this state directory. Raises Conflict if they are running tasks, StepFailed."""
     check_idle(places)
     for pid in _daemon_pids(places):
-        steps.report("stop", f"the daemon that was started by hand (process {pid})")
+        steps.report("stop", f"the manually started daemon (process {pid})")
         if not steps.is_dry:
             _stop(pid)
 
@@ -127,7 +128,7 @@ def move_worker_identity(
     new = target / "worker" / paths.IDENTITY_NAME
     if not os.path.isfile(old) or os.path.lexists(new):
         return
-    steps.report("move", f"the worker's node id in {old} to {new}")
+    steps.report("move", f"the worker's node ID in {old} to {new}")
     if steps.is_dry:
         return
     old_user, new_user = users or (None, None)
@@ -221,6 +222,6 @@ def _stop(pid: int) -> None:
     try:
         linux.pidfd_send_signal(process, signal.SIGTERM)
         if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
-            raise StepFailed(f"the daemon with the process id {pid} has not stopped within {STOP_TIMEOUT_S:.0f} s")
+            raise StepFailed(f"the daemon with PID {pid} did not stop within {STOP_TIMEOUT_S:.0f} s")
     finally:
         os.close(process)

@@ -25,7 +25,7 @@ def free_user(name: str) -> None:
     """
     leases = Leases()
     if name not in NAMES or leases.is_free(name):
-        raise NotFound(f"{name} is not a lent user: see `taskd node users`")
+        raise NotFound(f"{name} is not an assigned user: see `taskd node users`")
     if os.geteuid() != 0:
         raise Forbidden("only root can free a user: use sudo")
     uid = pwd.getpwnam(name).pw_uid

@@ -117,7 +117,7 @@ def check_reachable(words: Sequence[str]) -> None:
         if word.startswith("/") and any(PurePosixPath(word).is_relative_to(hidden) for hidden in _HIDDEN):
             raise ConfigError(
                 f"the service cannot reach {word}: it cannot see home directories or temporary files. Install taskd "
-                "elsewhere, such as in a virtual environment in /opt/taskd, or name another one with --program"
+                "elsewhere, such as in a virtual environment in /opt/taskd, or specify another one with --program"
             )
 
 
@@ -130,7 +130,7 @@ def check_trusted(paths: Iterable[Path]) -> None:
         if (part := untrusted_part(path)) is not None:
             raise ConfigError(
                 f"{part} can be changed by users other than root, and a part of the service runs as root: "
-                "install taskd as root, such as in a virtual environment in /opt/taskd, or type: "
+                "install taskd as root, such as in a virtual environment in /opt/taskd, or run: "
                 f"sudo chown root {shlex.quote(str(part))} && sudo chmod go-w {shlex.quote(str(part))}"
             )
 

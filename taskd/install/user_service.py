@@ -194,7 +194,7 @@ class UserService:
             if run_program("loginctl", "--no-ask-password", "enable-linger", user).returncode != 0:
                 raise ConfigError(
                     f"systemd would stop the service when {user} logs out. "
-                    f"Ask an administrator to type: sudo loginctl enable-linger {user}"
+                    f"Ask an administrator to run: sudo loginctl enable-linger {user}"
                 )
         deadline = time.monotonic() + MANAGER_TIMEOUT_S
         while (asked := run_program("systemctl", "--user", "show-environment")).returncode != 0:

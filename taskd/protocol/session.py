@@ -240,7 +240,7 @@ class PeerSession:
         if message.cluster != self._cluster:
             raise self._refuse_cluster(message.cluster)
         if node.node_id != self.certified_id or not frozenset(node.roles) <= self.certified_roles:
-            raise Refused(f"says it is node {node.node_id}, and its certificate says {self.certified_id}")
+            raise Refused(f"claims to be node {node.node_id}, but its certificate is for node {self.certified_id}")
         if node.store_id == self._node.store_id and node.boot == self._node.boot:
             self.is_itself = True
             raise Refused("is this node itself")
@@ -252,7 +252,9 @@ class PeerSession:
         if node.node_id == self._node.node_id:
             self.taken_by = node.name
             self.mismatch = "same_id"
-            raise Refused(f"has our node id {node.node_id} and another store: give one of the two another --node-id")
+            raise Refused(
+                f"has our node id {node.node_id} but a different store: start one of the two with a different --node-id"
+            )
         self.peer = node
         self.state = State.OPEN
         self._ping(now)
@@ -269,7 +271,7 @@ class PeerSession:
             self.is_copy = message.is_copy
             self.state = State.CLOSED
         else:
-            raise ProtocolError("a second Hello")
+            raise ProtocolError("received a second Hello")
 
     def _postpone_ping(self, now: float) -> None:
         """Postpone our next ping, because the peer has sent a ping.

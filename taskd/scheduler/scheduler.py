@@ -209,7 +209,7 @@ class Scheduler:
         if self.leadership.is_stopping:
             return Stopping()
         if self.lacks_copies:
-            return Unavailable("no standby keeps a copy, and min_replicas requires one")
+            return Unavailable("no standby is in sync, and min_replicas requires one")
         return None
 
     def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
@@ -256,7 +256,7 @@ class Scheduler:
         """Disconnect the sender if the message has invalid rows, and return whether it did."""
         problem = first_problem(message.rows, message.metadata)
         if problem:
-            self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
+            self.outbox.at_once(Log("error", "rejected invalid rows", {"peer": sender, "reason": problem}))
             self.outbox.at_once(Disconnect(sender, problem))
         return bool(problem)
 
@@ -299,7 +299,7 @@ class Scheduler:
 
     def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
         """Drop the pending effects, send errors to their clients, and exit. The next process reloads from disk."""
-        error = Stopping("the scheduler could not write to its disk; whether the call took effect is not known")
+        error = Stopping("the scheduler could not write to its disk; the call may or may not have taken effect")
         for effect in self.outbox.on_commit_failed():
             if isinstance(effect, Reply):
                 self.outbox.at_once(Reply(effect.call, error))

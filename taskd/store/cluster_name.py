@@ -41,12 +41,12 @@ def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
     raise StateOfOtherCluster(
         f"the state in {state_dir} belongs to the cluster {owner!r}, not to {cluster!r}",
         field="node.cluster",
-        advice=f"to stay in {owner!r}, give that name in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
-        f"To run {cluster!r} as well, give `taskd start` another directory with --state-dir.\n"
+        advice=f"to stay in {owner!r}, specify that name in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
+        f"To run {cluster!r} as well, pass a different --state-dir to `taskd start`.\n"
         f"To move this machine to {cluster!r} without its tasks, results and schedules, "
-        f"stop its daemons, type this, and try again:\n  {move}\n"
+        f"stop its daemons, run this, and try again:\n  {move}\n"
         "To rename the whole cluster and keep everything, stop the daemons of all its machines, "
-        f"type this, and try again:\n  {forget}",
+        f"run this, and try again:\n  {forget}",
     )
 
 

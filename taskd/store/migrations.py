@@ -62,7 +62,8 @@ class Migrations:
         """
         if version > self.newest:
             raise StoreError(
-                f"{name} was written by a newer taskd (version {version} of the schema, this one knows {self.newest})",
+                f"{name} was written by a newer taskd (schema version {version}; "
+                f"this one supports up to {self.newest})",
                 advice="upgrade taskd on this machine, or restore a backup made before the upgrade",
             )
         if self.is_obsolete(version):

@@ -40,7 +40,7 @@ def refuse_obsolete_state(state_dir: Path) -> None:
         raise obsolete_format(
             f"the state in {state_dir}",
             "to continue without its tasks, results and schedules, stop any daemon that uses it, "
-            f"type this, and try again:\n  {' && '.join(moves)}",
+            f"run this, and try again:\n  {' && '.join(moves)}",
         )
 
 

@@ -216,7 +216,7 @@ class Connection(asyncio.Protocol):
         if not self._is_encrypted:
             self._receive_plain()
         elif len(self._early_data) > BUFFERED_BYTES_HIGH:
-            self.close("sent too much before its hello", is_refusal=True)
+            self.close("sent too much data before its hello", is_refusal=True)
 
     def _receive_plain(self) -> None:
         """Before TLS, accept only the banner.
@@ -225,7 +225,7 @@ class Connection(asyncio.Protocol):
         peer.
         """
         if not self.is_dialled or self._banner.done():
-            self.close("does not wait for its turn, as a real node would", is_refusal=True)
+            self.close("sent unexpected data before the TLS handshake", is_refusal=True)
         elif not (self._early_data.startswith(BANNER) or BANNER.startswith(self._early_data)):
             self.close("is not a taskd scheduler", is_refusal=True)
         elif self._early_data.endswith(b"\n"):
@@ -233,7 +233,7 @@ class Connection(asyncio.Protocol):
             self._early_data.clear()
             self._banner.set_result(tuple(offered))
         elif b"\n" in self._early_data or len(self._early_data) > BANNER_BYTES_MAX:
-            self.close("does not wait for its turn, as a real node would", is_refusal=True)
+            self.close("sent unexpected data before the TLS handshake", is_refusal=True)
 
     def _receive(self, data: bytes) -> None:
         """Feed decrypted bytes to the session, and notify the mesh of a completed hello and of any messages.
@@ -357,7 +357,7 @@ class Connection(asyncio.Protocol):
         data = frames[0] if len(frames) == 1 else b"".join(frames)
         self._transport.write(data)
         if self._transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
-            self.close("reads slower than we send")
+            self.close("is reading too slowly")
 
     def pause_writing(self) -> None:
         """Called by the event loop when the write buffer exceeds the high-water mark."""
@@ -438,7 +438,7 @@ def _tls_reason(error: ssl.SSLError) -> str:
         "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate",
         "UNSUPPORTED_PROTOCOL": "does not speak TLS 1.3",
         "WRONG_VERSION_NUMBER": "does not speak TLS",
-        "HTTP_REQUEST": "speaks HTTP and not TLS",
+        "HTTP_REQUEST": "speaks HTTP instead of TLS",
     }
     return words.get(reason, f"failed the TLS handshake ({reason})")
 

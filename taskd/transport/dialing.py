@@ -179,7 +179,7 @@ class Dialer:
                         loop = asyncio.get_running_loop()
                         _, connection = await loop.create_connection(self._mesh.new_connection, ip_address, port)
                         return connection
-            cause, problem = DialCause.NO_ANSWER, "does not answer"
+            cause, problem = DialCause.NO_ANSWER, "is not responding"
         except NotResolved as error:
             cause, problem = DialCause.NO_ADDRESS, f"cannot be resolved ({error})"
         except (ValueError, OverflowError):
@@ -203,7 +203,7 @@ class Dialer:
             await asyncio.wait({connection.ended, connection.greeted}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if connection.peer is None:
-                connection.close("another address was quicker")
+                connection.close("another address connected first")
             raise
         if wanted is None and connection.session is not None and connection.session.is_itself:
             self._own_addresses.add(address)

@@ -42,7 +42,7 @@ class HttpConnection(web.RequestHandler):
             ConnectionError: Part of another response was already sent, or the connection is broken.
         """
         if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
-            raise ConnectionError("the answer was cut off") from exc
+            raise ConnectionError("the response was interrupted") from exc
         if status >= 500:
             self.logger.error("request failed: path=%s", request.path, exc_info=exc)
             error = TaskdError()

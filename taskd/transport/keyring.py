@@ -149,13 +149,13 @@ def parse_keys(text: str) -> Keys:
     until, _, previous = line.removeprefix(_PREVIOUS).partition(" ")
     if extra_lines or not line.startswith(_PREVIOUS) or not previous:
         raise ConfigError(
-            f'after the cluster key there may be a line "{_PREVIOUS}TIME KEY", then one "{_REPLACES}FINGERPRINT …", '
-            "and nothing else"
+            f'the cluster key may only be followed by a line "{_PREVIOUS}TIME KEY" and then a line '
+            f'"{_REPLACES}FINGERPRINT …"'
         )
     try:
         until_utc = instant_utc(until, 0.0)
     except ValueError as error:
-        raise ConfigError(f"the time until which the previous key is accepted cannot be read: {error}") from None
+        raise ConfigError(f"invalid expiry time for the previous key: {error}") from None
     found = parse_key(previous)
     if isinstance(found, SchedulerKey) != isinstance(current, SchedulerKey):
         raise ConfigError("the current and the previous key must be of the same kind")
@@ -171,7 +171,9 @@ def _parse_replaced(line: str) -> tuple[Replaced, ...]:
             fingerprint, signing_secret = found.groups(default="")
             replaced.append(Replaced(fingerprint, parse_base64(signing_secret)))
     if len(words) > REPLACED_MAX or len(replaced) < len(words):
-        raise ConfigError(f"after {_REPLACES.strip()!r} there are at most {REPLACED_MAX} fingerprints of earlier keys")
+        raise ConfigError(
+            f"{_REPLACES.strip()!r} must be followed by at most {REPLACED_MAX} fingerprints of earlier keys"
+        )
     return tuple(replaced)
 
 

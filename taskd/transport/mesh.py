@@ -416,9 +416,7 @@ class Mesh:
 
     def _log_accept_error(self, error: OSError) -> None:
         """Log that this process currently cannot accept connections."""
-        self.refusals.log_throttled(
-            "accept", monotonic(), "error", "no connection can be accepted", reason=error.strerror
-        )
+        self.refusals.log_throttled("accept", monotonic(), "error", "cannot accept connections", reason=error.strerror)
 
     # -- Connection callbacks ------------------------------------------------------------------------------------------
 
@@ -465,20 +463,20 @@ class Mesh:
             old.close("replaced by a newer connection")
             return True
         if old.peer.store_id != node.store_id:
-            reason = f"node id {node.node_id} is taken by {old.peer.name}: start with another --node-id"
+            reason = f"node ID {node.node_id} is taken by {old.peer.name}: start with a different --node-id"
             connection.goodbye(reason, old.peer.name)
-            self._refused_nodes.record("same_id", connection.host, f"has the same id as {old.peer.name}", now)
+            self._refused_nodes.record("same_id", connection.host, f"has the same ID as {old.peer.name}", now)
             self.refusals.log_throttled(
                 f"twins of {node.node_id}",
                 now,
                 "error",
-                "two nodes have the same id",
+                "two nodes have the same ID",
                 node=node.node_id,
                 one=old.peer.name,
                 other=node.name,
             )
         elif old.peer.boot == node.boot:
-            connection.goodbye("there is already a connection")
+            connection.goodbye("already connected")
         else:
             self._check_restart_or_copy(connection, node, old, now)
         return False
@@ -570,7 +568,7 @@ class Mesh:
             self._refused_nodes.record(connection.mismatch, connection.host, reason, monotonic())
         if connection.is_dialled:
             cause = _dial_cause(connection)
-            self.dial_errors.record(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
+            self.dial_errors.record(connection.address, cause, f"responded, but: {reason}", monotonic() + REMEMBERED_S)
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
         """Record that a node of our cluster was rejected for its protocol version, and tell the core whether it

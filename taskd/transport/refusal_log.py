@@ -10,7 +10,7 @@ SOURCES_MAX = 1000
 LINES_MAX = 60  # Lines per minute for all sources, because an attacker can have many addresses.
 KEY_ADVICE = (
     "run `taskd key show --role ROLE` on a scheduler, and `taskd key import --force` on the other machine. "
-    "ROLE is scheduler if that machine has one, and otherwise worker"
+    "ROLE is scheduler if that machine runs a scheduler, otherwise worker"
 )
 
 

@@ -25,7 +25,7 @@ NAMED_MAX = 30
 VERSION_ADVICE = "on a machine that has the newest version: taskd node upgrade"
 _ADVICE: dict[Mismatch, str] = {
     "other_key": "run `taskd key show --role worker` on a scheduler, and `taskd key import --force` on that machine. "
-    "If that machine has a scheduler, write --role scheduler",
+    "If that machine runs a scheduler, use --role scheduler",
     "other_version": VERSION_ADVICE,
     "other_cluster": "set the same [node] cluster on both machines, or give each cluster its own key",
     "same_id": "stop one of the two nodes, and start it with an empty state directory and without --node-id",

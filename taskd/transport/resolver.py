@@ -32,7 +32,7 @@ class Resolver:
         lookup = self._lookups.get(host) or self._start(host)
         await asyncio.wait([lookup], timeout=WAIT_S)
         if not lookup.done():
-            raise NotResolved(f"no name server has answered within {WAIT_S:g} s")
+            raise NotResolved(f"no name server responded within {WAIT_S:g} s")
         self._forget(host, lookup)
         try:
             return lookup.result()

@@ -76,8 +76,8 @@ class Authority:
         now = datetime.now(UTC)
         if now < _AUTHORITY_BEGIN:
             raise ConfigError(
-                f"the clock says {now:%Y-%m-%d}, and certificates are not valid before {_AUTHORITY_BEGIN.year}. "
-                "Set it: sudo timedatectl set-ntp true"
+                f"the system date is {now:%Y-%m-%d}, but certificates are not valid before {_AUTHORITY_BEGIN.year}. "
+                "Set the clock: sudo timedatectl set-ntp true"
             )
         certificate = (
             x509.CertificateBuilder()
@@ -202,15 +202,15 @@ def parse_key(text: str) -> Key:
     except ValueError:
         pass
     if text.startswith((_SCHEDULER_PREFIX, _WORKER_PREFIX)):
-        raise ConfigError("this cluster key is cut off or damaged: copy all of it, as one line")
+        raise ConfigError("the cluster key is truncated or corrupt: copy the whole key as a single line")
     raise ConfigError(
-        f"this is not a cluster key: it must begin with {_SCHEDULER_PREFIX} or {_WORKER_PREFIX} and is one line"
+        f"this is not a cluster key: expected a single line that starts with {_SCHEDULER_PREFIX} or {_WORKER_PREFIX}"
     )
 
 
 def _check_secret(secret: bytes) -> None:
     if not any(secret):
-        raise ConfigError("this cluster key consists only of zeros, which anybody can guess: make a new one")
+        raise ConfigError("the cluster key is all zeros, which is insecure: generate a new one")
 
 
 def base64_text(raw: bytes) -> str:
@@ -233,7 +233,7 @@ class Credentials:
         roles = ",".join(node.roles)
         uri = f"taskd://{self.fingerprint}/{roles}/{node.node_id}"
         if "scheduler" in node.roles and not is_scheduler:
-            raise ConfigError("a scheduler needs the scheduler key of the cluster; this is a worker key")
+            raise ConfigError("a scheduler needs the cluster's scheduler key, but this is a worker key")
         worker_key = key.worker_key if isinstance(key, SchedulerKey) else key
         worker_authority = Authority(_derive(worker_key.secret, b"worker authority"), "worker")
         trusted = worker_key.scheduler_certificate
@@ -266,11 +266,11 @@ class Credentials:
             roles = tuple(roles_text.split(","))
             node_id = int(id_text)
         except (ValueError, *_CERTIFICATE_ERRORS):
-            raise Refused("presents a certificate that names no node") from None
+            raise Refused("presents a certificate that does not identify a node") from None
         if scheme != "taskd" or fingerprint != self.fingerprint:
-            raise Refused("presents a certificate of another cluster")
+            raise Refused("presents a certificate from another cluster")
         if not roles or not set(roles) <= {"scheduler", "worker"}:
-            raise Refused("presents a certificate with roles that do not exist")
+            raise Refused("presents a certificate with unknown roles")
         key_role: Role = "scheduler" if certificate.issuer == _authority_name("scheduler") else "worker"
         if key_role == "worker" and roles != ("worker",):
             raise Refused("poses as a scheduler with a worker's key")

@@ -20,7 +20,7 @@ PYTHON = f"{PROJECT}, project.pythons=['3.12']"
 REMEDIES = {
     "shell": {
         "an id of another kind": Remedy(
-            "shell='a', id='1b4e28ba-2fa1-41d2-883f-0016d3cca427'", "leave `id` out", "shell='a'", ["a"]
+            "shell='a', id='1b4e28ba-2fa1-41d2-883f-0016d3cca427'", "omit `id`", "shell='a'", ["a"]
         ),
         "a command for a handler": Remedy(
             "type='sh', shell='a'", r"use type `(\w+)`", "type='ADVICE', shell='a'", ["a"]
@@ -69,26 +69,26 @@ REMEDIES = {
     "array.send": {
         "archives for no path": Remedy(
             f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0",
-            r"say in `(\w+)`",
+            r"specify in `(\w+)`",
             f"shell='a', array.numbers='1', per_task_archives.{ARCHIVE}.f1=0, ADVICE=['f{{}}']",
             [("f{}",)],
         ),
     },
     "cwd": {
-        "a relative directory": Remedy("shell='a', cwd='d'", "give an absolute path", "shell='a', cwd='/d'", ["/d"]),
+        "a relative directory": Remedy("shell='a', cwd='d'", "specify an absolute path", "shell='a', cwd='/d'", ["/d"]),
         "files of another directory": Remedy(
-            "shell='a', cwd='/d', fetch=['m']", "leave out `cwd` or `fetch`", "shell='a', cwd='/d'", ["/d"]
+            "shell='a', cwd='/d', fetch=['m']", "omit `cwd` or `fetch`", "shell='a', cwd='/d'", ["/d"]
         ),
     },
     "files.resume": {
         "a checkpoint in another directory": Remedy(
-            "shell='a', cwd='/d', resume=true", "leave out `cwd`", "shell='a', resume=true", [True]
+            "shell='a', cwd='/d', resume=true", "omit `cwd`", "shell='a', resume=true", [True]
         ),
     },
     "files.input": {
         "a large input": Remedy(
             f"shell='a', input='{'A' * 1_400_000}'",
-            r"name that in `(\w+)`",
+            r"reference it in `(\w+)`",
             f"shell='a', ADVICE='{ARCHIVE}'",
             [ARCHIVE],
         ),

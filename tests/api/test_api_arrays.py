@@ -412,7 +412,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     one, rest = await retried(service, f"{array}.1"), await retried(service, array)
     assert await after_of(service, array) == (Condition(raw_id(rest)),)
     # What runs again is not started a second time, however it is asked for.
-    assert "the remaining tasks have not ended yet" in await why_not(service, array)
+    assert "the remaining tasks have not finished yet" in await why_not(service, array)
     assert (await service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.1-3"]}))[1]["ids"] == []
     failed = {"states": ["failed"], "in": array}
     assert (await service.ask("POST", "/v1/tasks/retry", failed))[1]["ids"] == []
@@ -421,7 +421,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
             service.end(entry, state=TaskState.SUCCEEDED)
         service.end(repeated)
     assert (await service.ask("POST", "/v1/tasks/retry", failed))[1]["ids"] == []
-    advice = f"To run tasks again, name their numbers, as in: taskd retry {array[-8:]}.1-10"
+    advice = f"To run tasks again, specify their indexes, as in: taskd retry {array[-8:]}.1-10"
     assert await why_not(service, rest) == f"all 10 have succeeded. {advice}"
     for any_of_them in (array, one, rest):
         assert await after_of(service, any_of_them, f"{array}.1") == (

@@ -196,7 +196,7 @@ async def test_only_modifying_requests_are_audited(service: FakeService) -> None
             "this token may only read; `taskd token create NAME --role admin` creates a token",
         ),
         ("/v1/tasks/cancel", READER, "this token may only read; `taskd token create NAME --role user` creates a token"),
-        ("/v1/nodes/8/drain", ALICE, "a member of the group taskd-admin, or a token with the role admin"),
+        ("/v1/nodes/8/drain", ALICE, "membership in the taskd-admin group, or a token with the admin role"),
     ],
 )
 async def test_a_refusal_names_the_missing_right(service: FakeService, path: str, caller: Caller, words: str) -> None:

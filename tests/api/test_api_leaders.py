@@ -229,7 +229,7 @@ async def test_a_node_reports_its_own_view_if_the_leader_does_not_answer(
     standby: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     standby.leader = None
-    silent = (False, "down", "the leader, head, does not answer")
+    silent = (False, "down", "the leader, head, is not responding")
     _, answer = await standby.ask("GET", "/v1/cluster")
     assert answer["name"] == "second"
     assert (answer["by_leader"], answer["health"], answer["reason"]) == silent

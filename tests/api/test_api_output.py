@@ -86,7 +86,7 @@ async def test_the_recorded_tail_replaces_lost_output(service: FakeService, work
     status, data = await raw(service, f"/v1/tasks/{task}/output")
     note, tail = data.split(b"\n", 1)
     assert status == 200
-    assert note == b"[taskd: %d bytes are missing here: the worker has not kept them]" % (len(LONG) - OUTPUT_TAIL_BYTES)
+    assert note == b"[taskd: %d bytes are missing here: the worker did not keep them]" % (len(LONG) - OUTPUT_TAIL_BYTES)
     assert tail == LONG[-OUTPUT_TAIL_BYTES:]
 
 

@@ -180,7 +180,7 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
     service.without_access.add("alice")
     await start_run(due(service, NOW_UTC + 10), service)
     view = (await service.ask("GET", PATH))[1]
-    assert (view["paused"], view["paused_reason"]) == (True, "the user alice may not use taskd on head any more")
+    assert (view["paused"], view["paused_reason"]) == (True, "the user alice may no longer use taskd on head")
     assert not service.stored
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_UTC + 20), service)

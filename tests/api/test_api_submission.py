@@ -343,7 +343,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"shell": "a\0b"}, "shell", "NUL"),
         ({"argv": ["a"], "params": {}}, "params", "takes no params"),
         ({"argv": ["a"], "http": {"url": "http://a"}}, "http", "only a task of type `http`"),
-        ({"argv": ["a", 1]}, "argv[1]", "must be text, not a whole number"),
+        ({"argv": ["a", 1]}, "argv[1]", "must be text, not an integer"),
         ({"argv": "ls"}, "argv", "must be a list, not text"),
         ({"argv": ["a"], "colour": "red"}, "colour", "there is no field colour"),
         ({"argv": ["a"], "memory": 4000}, "memory", "for megabytes write 4000M"),
@@ -353,27 +353,31 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"type": "resize", "argv": ["a"]}, "argv", "has no command"),
         ({"type": "resize", "shell": "a"}, "shell", "has no command"),
         ({"type": "resize", "http": {"url": "http://a"}}, "http", "only a task of type `http`"),
-        ({"type": "http"}, "http", "must describe its call"),
+        ({"type": "http"}, "http", "requires this field"),
         ({"type": "http", "http": {}}, "http.url", "the field url is missing"),
         ({"type": "http", "http": {"url": "ftp://a"}}, "http.url", "must begin with http:// or https://"),
-        ({"type": "http", "http": {"url": "http://"}}, "http.url", "not the URL"),
-        ({"type": "http", "http": {"url": "http://a b/"}}, "http.url", "not the URL"),
-        ({"type": "http", "http": {"url": "http://a:99999/"}}, "http.url", "not the URL"),
-        ({"type": "http", "http": {"url": "http://[::1/"}}, "http.url", "not the URL"),
+        ({"type": "http", "http": {"url": "http://"}}, "http.url", "not a valid HTTP URL"),
+        ({"type": "http", "http": {"url": "http://a b/"}}, "http.url", "not a valid HTTP URL"),
+        ({"type": "http", "http": {"url": "http://a:99999/"}}, "http.url", "not a valid HTTP URL"),
+        ({"type": "http", "http": {"url": "http://[::1/"}}, "http.url", "not a valid HTTP URL"),
         (
             {"type": "http", "http": {"url": "http://a", "method": "HEAD"}},
             "http.method",
-            "'HEAD' is not one of the values",
+            "'HEAD' is not one of the allowed values",
         ),
         ({"type": "http", "http": {"url": "http://a", "method": "GET"}, "params": 1}, "params", "no body"),
-        ({"type": "http", "http": {"url": "http://a", "headers": {"A B": "c"}}}, "http.headers", "name of a header"),
+        (
+            {"type": "http", "http": {"url": "http://a", "headers": {"A B": "c"}}},
+            "http.headers",
+            "not a valid header name",
+        ),
         ({"type": "http", "http": {"url": "http://a", "headers": {"TE": "c"}}}, "http.headers.TE", "itself"),
         (
             {"type": "http", "http": {"url": "http://a", "headers": {"x-taskd-attempt": "9"}}},
             "http.headers.x-taskd-attempt",
             "itself",
         ),
-        ({"type": "http", "http": {"url": "http://a", "headers": {"X": "a", "x": "b"}}}, "http.headers.x", "repeats"),
+        ({"type": "http", "http": {"url": "http://a", "headers": {"X": "a", "x": "b"}}}, "http.headers.x", "duplicate"),
         (
             {"http": {"url": "http://a", "headers": {"content-type": "multipart/x"}}},
             "http.headers.content-type",
@@ -384,9 +388,9 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         (
             {"type": "http", "http": {"url": "http://a", "expect_status": [99]}},
             "http.expect_status[0]",
-            "must be a whole number of at least 100",
+            "must be an integer of at least 100",
         ),
-        ({"type": "http", "http": {"url": "http://a"}, "env": {"A": "b"}}, "env", "runs no program"),
+        ({"type": "http", "http": {"url": "http://a"}, "env": {"A": "b"}}, "env", "does not run a program"),
         ({"argv": ["a"], "env": {"": "b"}}, "env", "environment variable"),
         ({"argv": ["a"], "env": {"A=B": "c"}}, "env", "environment variable"),
         ({"argv": ["a"], "env": {"TASKD_RESOURCE_GPUS": "0"}}, "env.TASKD_RESOURCE_GPUS", "the worker sets"),
@@ -396,8 +400,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "secrets": {"A=B": "key"}}, "secrets", "is not a valid variable"),
         ({"argv": ["a"], "secrets": {"TASKD_FENCE": "key"}}, "secrets", "is not a valid variable"),
         ({"argv": ["a"], "env": {"A": "b"}, "secrets": {"A": "key"}}, "secrets", "is set in `env` too"),
-        ({"argv": ["a"], "secrets": {"A": "../key"}}, "secrets.A", "cannot be the name of a secret"),
-        ({"argv": ["a"], "secrets": {"A": ""}}, "secrets.A", "cannot be the name of a secret"),
+        ({"argv": ["a"], "secrets": {"A": "../key"}}, "secrets.A", "is not a valid secret name"),
+        ({"argv": ["a"], "secrets": {"A": ""}}, "secrets.A", "is not a valid secret name"),
         (
             {"argv": ["a"], "secrets": {f"A{number}": "key" for number in range(33)}},
             "secrets",
@@ -412,8 +416,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "queue": " q"}, "queue", "printable"),
         ({"argv": ["a"], "name": "a\nb"}, "name", "one line"),
         ({"argv": ["a"], "name": "a" * 256}, "name", "must have at most 255 characters"),
-        ({"argv": ["a"], "priority": 1_000_001}, "priority", "must be a whole number of at most 1,000,000"),
-        ({"argv": ["a"], "priority": 1.5}, "priority", "must be a whole number, not a fraction"),
+        ({"argv": ["a"], "priority": 1_000_001}, "priority", "must be an integer of at most 1,000,000"),
+        ({"argv": ["a"], "priority": 1.5}, "priority", "must be an integer, not a fraction"),
         ({"argv": ["a"], "limits": ["a:1"] * 9}, "limits", "at most 8"),
         ({"argv": ["a"], "limits": ["a:1", "matlab"]}, "limits[1]", "must look like matlab:2"),
         ({"argv": ["a"], "limits": ["matlab=5"]}, "limits[0]", "must look like matlab:2"),
@@ -430,9 +434,9 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"type": "resize", "software": "torch"}, "software", "only a command"),
         ({"argv": ["a"], "input": "5"}, "input", "base64"),
         ({"argv": ["a"], "memory": "lots"}, "memory", "is not a size"),
-        ({"argv": ["a"], "memory": 1.5}, "memory", "must be a whole number or text, not a fraction"),
-        ({"argv": ["a"], "resources": {"memory": 5}}, "resources.memory", "a field of its own"),
-        ({"argv": ["a"], "resources": {"a b": 5}}, "resources", "name of a resource"),
+        ({"argv": ["a"], "memory": 1.5}, "memory", "must be an integer or text, not a fraction"),
+        ({"argv": ["a"], "resources": {"memory": 5}}, "resources.memory", "use the top-level"),
+        ({"argv": ["a"], "resources": {"a b": 5}}, "resources", "not a valid resource name"),
         ({"argv": ["a"], "resources": {"a": -5}}, "resources[...]", "must be a number of at least 0"),
         ({"argv": ["a"], "constraints": ["zone=a", "zone>a"]}, "constraints[1]", "is not a constraint"),
         ({"argv": ["a"], "constraints": ["a"] * 33}, "constraints", "must have at most 32 items"),
@@ -442,20 +446,20 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "at": "2030-01-01T09:00"}, "at", "has no time zone"),
         ({"argv": ["a"], "at": "tomorrow 09:00"}, "at", "has no time zone"),
         ({"argv": ["a"], "at": 1e12}, "at", "must be a number of at most 100,000,000,000"),
-        ({"argv": ["a"], "delay": "2h", "deadline": "1h"}, "deadline", "before the task may begin"),
+        ({"argv": ["a"], "delay": "2h", "deadline": "1h"}, "deadline", "earliest start time"),
         ({"argv": ["a"], "timeout": -1}, "timeout", "must be a number of at least 0"),
         ({"argv": ["a"], "timeout": "20y"}, "timeout", "is not a duration"),
-        ({"argv": ["a"], "grace": "3000d"}, "grace", "at most 1h is allowed"),
+        ({"argv": ["a"], "grace": "3000d"}, "grace", "must be at most 1h"),
         ({"argv": ["a"], "grace": "x"}, "grace", "is not a duration"),
-        ({"argv": ["a"], "retries": -1}, "retries", "must be a whole number of at least 0"),
+        ({"argv": ["a"], "retries": -1}, "retries", "must be an integer of at least 0"),
         ({"argv": ["a"], "backoff": {"factor": 0.5}}, "backoff.factor", "must be a number of at least 1"),
         ({"argv": ["a"], "backoff": {"initial": "x"}}, "backoff.initial", "is not a duration"),
         ({"argv": ["a"], "backoff": {"max": "x"}}, "backoff.max", "is not a duration"),
         ({"argv": ["a"], "backoff": {"initial": "1h", "max": "5m"}}, "backoff.max", "at least `initial`"),
         ({"argv": ["a"], "on_lost": "shrug"}, "on_lost", "'shrug' is not one of the values"),
-        ({"argv": ["a"], "labels": {"a b": "c"}}, "labels", "cannot be a label"),
+        ({"argv": ["a"], "labels": {"a b": "c"}}, "labels", "is not a valid label name"),
         ({"argv": ["a"], "labels": {"a": "\n"}}, "labels.a", "one line"),
-        ({"argv": ["a"], "labels": {"a": 1}}, "labels[...]", "must be text, not a whole number"),
+        ({"argv": ["a"], "labels": {"a": 1}}, "labels[...]", "must be text, not an integer"),
         ({"argv": ["a"], "labels": {"a" * 256: "b"}}, "labels", "must have at most 255 characters (of its keys)"),
         ({"argv": ["a"], "id": "123"}, "id", "UUID of version 7"),
         ({"argv": ["a"], "id": "6c6c2f5e-1f0a-4a3e-9d3c-0123456789ab"}, "id", "UUID of version 7"),
@@ -516,9 +520,9 @@ async def test_many_braces_are_not_many_tasks(service: FakeService) -> None:
         (b'{"argv": ["a"]', None, "is not JSON"),
         (b'{"argv": ["a"]} x', None, "is not JSON"),
         (b'"argv"', None, "must be an object, not text"),
-        (b"[1]", "[0]", "must be an object, not a whole number"),
+        (b"[1]", "[0]", "must be an object, not an integer"),
         (b'{"type": "a", "params": {bad}}', None, "is not JSON"),
-        (b'{"type": "a", "params": "\xff"}', None, "is not UTF-8, from byte 25 on"),
+        (b'{"type": "a", "params": "\xff"}', None, "is not UTF-8: invalid byte at offset 25"),
         (b'{"type": "a", "params": ' + b"[" * 100_000 + b"]" * 100_000 + b"}", None, "nested too deeply"),
         (b'{"type": "a", "params": "\\ud800"}', None, "is not JSON"),
         (b' {"argv": ["a"], "argv": ["b"]}', None, "has the key 'argv' twice"),
@@ -574,7 +578,7 @@ async def test_two_tasks_with_one_id(service: FakeService) -> None:
     own = id_text(service.new_task_id())
     status, field, message = await refused(service, {"argv": ["a"], "id": own}, {"argv": ["b"], "id": own.upper()})
     assert (status, field) == (400, "[1].id")
-    assert "[0] has the same id" in message
+    assert "[0] has the same ID" in message
 
 
 async def test_a_refusal_by_the_cluster_is_passed_on(service: FakeService) -> None:
@@ -618,7 +622,7 @@ async def test_no_answer_shows_the_password_in_the_url_of_a_service(service: Fak
     mistyped = str(
         await service.ask("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
     )
-    assert "'https://ann:***@shop' is not the URL" in mistyped
+    assert "'https://ann:***@shop' is not a valid HTTP URL" in mistyped
 
 
 @pytest.mark.parametrize("body", [b'{"command": "ls"}', b'[{"cmd": ["ls"]}]'])

@@ -71,7 +71,7 @@ async def test_a_task_has_finished_when_its_attempt_ended_although_no_leader_hea
 @pytest.mark.parametrize(
     ("report", "outcome", "reason"),
     [
-        (Report(signal=9), Outcome.SIGNAL, "ended by signal 9"),
+        (Report(signal=9), Outcome.SIGNAL, "killed by signal 9"),
         (Report(error=ErrorInfo("OSError", "no program x")), Outcome.SPAWN_FAILED, "OSError: no program x"),
         (Report(error=ErrorInfo("SecretRefused", "no x")), Outcome.SPAWN_FAILED, "SecretRefused: no x"),
         (Report(exit_code=3, stderr_tail=b"Traceback\nValueError: no\n\n"), Outcome.EXIT_NONZERO, "ValueError: no"),
@@ -302,7 +302,7 @@ async def test_explanations(service: FakeService) -> None:
     assert (status, answer["reason"], answer["nodes"][0]["ever"]) == (200, "Resources", True)
     service.end(task, outcome=Outcome.TIMEOUT, state=TaskState.TIMED_OUT)
     status, answer = await service.ask("GET", f"/v1/tasks/{task}/explain")
-    assert (status, answer["reason"], answer["text"]) == (200, "Ended", "it has ended: timed out")
+    assert (status, answer["reason"], answer["text"]) == (200, "Ended", "it has finished: timed out")
 
 
 @pytest.mark.parametrize(
@@ -319,7 +319,7 @@ async def test_explanations_of_ended_tasks_give_the_cause(service: FakeService, 
     task = await service.add()
     service.end(task, report, outcome=Outcome.EXCEPTION, state=TaskState.FAILED)
     _, answer = await service.ask("GET", f"/v1/tasks/{task}/explain")
-    assert answer["text"] == f"it has ended: failed{cause}"
+    assert answer["text"] == f"it has finished: failed{cause}"
 
 
 # -- Cancel ------------------------------------------------------------------------------------------------------------

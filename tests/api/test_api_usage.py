@@ -47,4 +47,4 @@ async def test_too_many_queues_share_one_row(service: FakeService, monkeypatch: 
     _, report = await service.ask("GET", "/v1/usage?by=queue")
     assert {row["name"]: row["tasks"] for row in report["rows"]} == {"a": 1, "b": 1, "(others)": 3}
     assert report["total"]["tasks"] == 5
-    assert "5 of the attempts ran on machines whose size is not known" in report["warnings"][-1]
+    assert "5 of the attempts ran on machines whose size is no longer known" in report["warnings"][-1]

@@ -20,22 +20,22 @@ class Inner(Struct, forbid_unknown_fields=True):
 
 
 ROWS: list[tuple[object, object, str]] = [
-    (str, 1, "must be text, not a whole number"),
+    (str, 1, "must be text, not an integer"),
     (list[int], {}, "must be a list, not an object"),
     (bool, None, "must be true or false, not null"),
-    (int, 1.5, "must be a whole number, not a fraction"),
-    (int | str, 1.5, "must be a whole number or text, not a fraction"),
+    (int, 1.5, "must be an integer, not a fraction"),
+    (int | str, 1.5, "must be an integer or text, not a fraction"),
     (float, "1", "must be a number, not text"),
     (Annotated[float, Meta(ge=0)], -1, "must be a number of at least 0"),
     (Annotated[float, Meta(le=2.5)], 3, "must be a number of at most 2.5"),
-    (Annotated[int, Meta(le=1_000_000)], 2_000_000, "must be a whole number of at most 1,000,000"),
+    (Annotated[int, Meta(le=1_000_000)], 2_000_000, "must be an integer of at most 1,000,000"),
     (Annotated[str, Meta(min_length=1)], "", "must not be empty"),
     (Annotated[str, Meta(max_length=2)], "abc", "must have at most 2 characters"),
     (Annotated[list[int], Meta(max_length=1)], [1, 2], "must have at most 1 items"),
     (Annotated[dict[str, int], Meta(max_length=1)], {"a": 1, "b": 2}, "must have at most 1 entries"),
     (Annotated[str, Meta(pattern="^https?://")], "ftp://a", "must begin with http:// or https://"),
     (Annotated[str, Meta(pattern="^x$")], "y", "must match ^x$"),
-    (Literal["GET", "POST"], "HEAD'", "\"HEAD'\" is not one of the values that are allowed here"),
+    (Literal["GET", "POST"], "HEAD'", "\"HEAD'\" is not one of the allowed values"),
     (Inner, {"name": "a", "b`c": 1}, "there is no field b`c"),
     (Inner, {}, "the field name is missing"),
 ]  # fmt: skip

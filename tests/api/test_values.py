@@ -74,7 +74,7 @@ def test_durations(text: str, seconds: float) -> None:
     ],
 )
 def test_invalid_durations_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="is not a duration: write seconds, or text such as"):
+    with pytest.raises(ValueError, match="is not a duration: use a number of seconds, or a value such as"):
         duration_s(text)
 
 
@@ -140,7 +140,7 @@ def test_sizes(text: str, size: int) -> None:
     "text", ["", "k", "-1", "1.2.3M", "1 2", "2GBi", "2XB", "0x10", "1e9", "two", "1iB", "\u0662k"]
 )
 def test_invalid_sizes_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="is not a size: write bytes, or text such as"):
+    with pytest.raises(ValueError, match="is not a size: use a number of bytes, or a value such as"):
         size_bytes(text)
 
 

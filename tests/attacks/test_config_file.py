@@ -14,7 +14,7 @@ import pytest
 
 from taskd.cli import main
 
-FINE = "no mistakes"
+FINE = "no errors"
 TOML = "is not valid TOML"
 MEMORY_BYTES_MAX = 1 << 30
 
@@ -48,7 +48,7 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "a truth for a number": (b"[network]\nheartbeat_s = true", "must be a number of seconds"),
     "a date for a number": (b"[network]\nheartbeat_s = 2026-01-01", "must be a number of seconds"),
     "a broken number for a whole one": (b"[scheduler]\nqueued_max = 1.5", "must be a whole number"),
-    "less than nothing": (b"[scheduler]\nqueued_max = -1", "must be a whole number from 1"),
+    "less than nothing": (b"[scheduler]\nqueued_max = -1", "must be an integer from 1"),
     "no number": (b"[network]\nheartbeat_s = nan", "must be a number of seconds"),
     "an endless number": (b"[network]\npeer_timeout_s = inf", "must be a number of seconds"),
     "a size in words": (b'[worker]\nmemory = "lots"', "must be a size"),
@@ -59,8 +59,8 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "a path from here": (b'[node]\nstate_dir = "../../etc"', "must be an absolute path"),
     "a path with a NUL": (b'[node]\nstate_dir = "/tmp/a\\u0000b"', "must be an absolute path"),
     "a path of 10,000 characters": (b'[node]\nstate_dir = "/' + b"a" * 10_000 + b'"', "must be an absolute path"),
-    "a port beyond all": (b'[network]\nlisten = ["127.0.0.1:99999"]', "'127.0.0.1:99999' is wrong"),
-    "a URL for an address": (b'[network]\njoin = ["http://a"]', "'http://a' is wrong"),
+    "a port beyond all": (b'[network]\nlisten = ["127.0.0.1:99999"]', "'127.0.0.1:99999' is invalid"),
+    "a URL for an address": (b'[network]\njoin = ["http://a"]', "'http://a' is invalid"),
     "a thousand addresses": (
         b"[network]\njoin = [" + b",".join(b'"a%d"' % number for number in range(1000)) + b"]",
         "at most 256",
@@ -70,13 +70,13 @@ ROWS: dict[str, tuple[bytes, str]] = {
     "a user with a command": (b'[worker]\ntask_user = "root; rm -r /"', "must be the name of a user"),
     "a module with a statement": (b'[worker]\nhandlers = ["os; import x"]', "must be a list"),
     "a module that is a path": (b'[worker]\nhandlers = ["../evil"]', "must be a list"),
-    "a variable of the loader": (b'[worker]\nenvironment = ["LD_PRELOAD"]', "'LD_PRELOAD' is wrong"),
-    "all variables": (b'[worker]\nenvironment = ["*"]', "'*' is wrong"),
-    "cpus in another place": (b"[worker.resources]\ncpus = 1", "cpus is a setting of its own"),
-    "less than no tape drive": (b"[worker.resources]\ntape = -1", "'tape' is wrong"),
+    "a variable of the loader": (b'[worker]\nenvironment = ["LD_PRELOAD"]', "'LD_PRELOAD' is invalid"),
+    "all variables": (b'[worker]\nenvironment = ["*"]', "'*' is invalid"),
+    "cpus in another place": (b"[worker.resources]\ncpus = 1", "cpus is a separate setting"),
+    "less than no tape drive": (b"[worker.resources]\ntape = -1", "'tape' is invalid"),
     # What does not go together.
     "a time-out below the heartbeat": (b"[network]\nheartbeat_s = 5\npeer_timeout_s = 1", "at least twice"),
-    "a certificate without its key": (b'[api]\ncertificate = "/a"', "name both the certificate and its key"),
+    "a certificate without its key": (b'[api]\ncertificate = "/a"', "specify both the certificate and its key"),
     # A key does not belong here, and is not shown.
     "a cluster key": (b'[node]\nid = "taskd-scheduler-key-v1:abcdef"', "id = (a key): must be"),
 }

@@ -181,7 +181,7 @@ async def test_hostile_announcements_give_the_expected_hints(
 ) -> None:
     async with asyncio.timeout(WAIT_S):
         assert list(dict.fromkeys(await lan.heard(*attack()))) == expected
-    assert [line for line in lan.lines if not line.startswith("an announced address is ignored")] == []
+    assert [line for line in lan.lines if not line.startswith("ignoring an announced address")] == []
     lan.lines.clear()
 
 
@@ -199,7 +199,7 @@ async def test_a_flood_of_announcements_is_listened_to_for_a_moment_only(
 ) -> None:
     """The last one: nobody listens any more afterwards."""
     monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 30)
-    text = "mDNS does not work; only schedulers named in [network] join are found"
+    text = "mDNS is not working; only schedulers listed in [network] join will be found"
     async with asyncio.timeout(WAIT_S):
         while text not in lan.lines:
             lan.send(*[announcement(node_id=str(number + 10)) for number in range(50)])

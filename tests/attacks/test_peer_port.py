@@ -291,10 +291,10 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
 } | {
     "a certificate that says scheduler": (hello(NODE, uri="taskd://{cluster}/scheduler/666"), CLOSED),
     "a certificate that says both": (hello(NODE, uri="taskd://{cluster}/scheduler,worker/666"), CLOSED),
-    "a certificate of another cluster": (hello(NODE, uri="taskd://0123456789abcdef/worker/666"), CLOSED),
+    "a certificate from another cluster": (hello(NODE, uri="taskd://0123456789abcdef/worker/666"), CLOSED),
     "a certificate with a node id of words": (hello(NODE, uri="taskd://{cluster}/worker/../1"), CLOSED),
-    "says that it is a scheduler": (hello(somebody("scheduler")), "and its certificate says"),
-    "says that it is another node": (hello(somebody(node_id=5)), "says it is node 5"),
+    "says that it is a scheduler": (hello(somebody("scheduler")), "but its certificate is for node"),
+    "says that it is another node": (hello(somebody(node_id=5)), "claims to be node 5"),
     "says another cluster": (hello(NODE, cluster="x" * 255), "belongs to the cluster"),
     "says a version to come": (version_to_come, "of the protocol"),
     "has the id of the leader": (its_id, "has our node id"),

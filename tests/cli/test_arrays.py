@@ -84,9 +84,9 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (
             ("--each-line", "-", "--", "x", "{}"),
             b"a\n\nb\n",
-            "line 2 is empty; to leave it out: grep '\\S' FILE | taskd submit --each-line -",
+            "line 2 is empty; to skip it: grep '\\S' FILE | taskd submit --each-line -",
         ),
-        (("--each-line", "-", "--", "x", "{}"), b"a\xff\n", "this is not UTF-8 text"),
+        (("--each-line", "-", "--", "x", "{}"), b"a\xff\n", "not UTF-8 text"),
         (("--each-line", "-", "--", "x", "{}"), b"a\0b\0", "for the output of find -print0, add -0"),
         (("-0", "--", "x"), b"", "--null requires --each-line"),
         (("--depend", "afterok:7", "--", "x"), b"", "--after ID"),
@@ -181,7 +181,7 @@ def test_each_command_takes_an_array_and_its_tasks(taskd: Taskd, daemon: FakeDae
     assert [line for line in taskd("show", "last.1-2").out.splitlines() if line.startswith("number")] == [
         f"number     {number} of {array}" for number in (1, 2)
     ]
-    assert "task last.2: it has ended: succeeded" in taskd("explain", "last.2").out
+    assert "task last.2: it has finished: succeeded" in taskd("explain", "last.2").out
     assert taskd("wait", "last.3").code == 0
     assert len(taskd("wait", "last.2-3", "--json").out.splitlines()) == 2
 
@@ -191,7 +191,7 @@ def test_a_later_task_does_not_hide_the_newest_array(taskd: Taskd, daemon: FakeD
     taskd("submit", "--after", "last", "--", "true")
     assert len(taskd("list", "--in", "last").out.splitlines()) == 4
     assert taskd("wait", "last.2", "--timeout", "1ms").code == 124
-    assert taskd("logs", name).err == "taskd: 3 tasks had not ended, so output is missing\n"
+    assert taskd("logs", name).err == "taskd: 3 tasks had not finished, so output is missing\n"
 
 
 def test_unavailable_output_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:

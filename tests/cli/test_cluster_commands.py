@@ -54,7 +54,7 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
         == "gpu: at most 8 at once; no unfinished task uses this queue\n"
     )
     assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task uses this queue; did you mean gpu?\n"
-    assert taskd("queue", "remove", "gup").out == "gup has no settings any more; 2 waiting tasks may start now\n"
+    assert taskd("queue", "remove", "gup").out == "gup no longer has any settings; 2 waiting tasks may start now\n"
     assert taskd("queue", "pause", "gpu").out == "gpu: paused; 1 running, 2 tasks waiting\n"
     assert taskd("queue", "set", "gpu", "--priority", "3").code == 0
     lines = taskd("queue").out.splitlines()
@@ -64,7 +64,7 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     assert taskd("queue", "set", "gpu", "--max-concurrent", "0").code == 0
     taskd("queue", "resume", "gpu")
     assert (daemon.service.queues()[0].max_concurrent, daemon.service.queues()[0].paused) == (None, False)
-    assert taskd("queue", "remove", "gpu").out == "gpu has no settings any more\n"
+    assert taskd("queue", "remove", "gpu").out == "gpu no longer has any settings\n"
     ran = taskd("queue", "set", "gpu")
     assert (ran.code, "--max-concurrent 8" in ran.err) == (2, True)
 
@@ -205,7 +205,7 @@ def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon)
         "nodes       1 scheduler, 1 worker",
         "slots       4, 1 busy",
         "unfinished  2 queued, 1 running",
-        "durability  local: accepted tasks are on one disk; a second scheduler would keep a copy",
+        "durability  local: accepted tasks are on one disk; a second scheduler would keep a replica",
         "asked       head (id 1, scheduler)",
         f"version     {VERSION}",
         "",
@@ -244,16 +244,16 @@ def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: Fa
     assert lines[lines.index("") + 1 :] == [
         "ID  SCHEDULER  STATE                 BEHIND               NOTE",
         "3   c          leading               -",
-        "1   a          standby, in sync      nothing              will lead soon, because its id is lower",
+        "1   a          standby, in sync      nothing              will lead soon, because its ID is lower",
         "2   b          standby, in sync      nothing",
         "4   d          standby, in sync      2 commits, for 1.5s",
-        "5   e          standby, catching up  -                    12,500 tasks copied so far",
+        "5   e          standby, catching up  -                    12,500 tasks replicated so far",
         "6   f          standby, catching up  1 commit, for 3s",
         "7   g          away                  -                    last seen 3m10s ago",
         "8   h          away                  -",
         "9   i          up                    -",
     ]
-    daemon.service.change_cluster(refuses="min_replicas requires a copy")
+    daemon.service.change_cluster(refuses="min_replicas requires a replica")
     assert "durability  local: no standby is in sync" in taskd("cluster", "status").out.splitlines()
     daemon.service.change_cluster(durability="replicated")
     assert "replicated: accepted tasks are on the disks of two or more schedulers" in taskd("cluster", "status").out
@@ -320,7 +320,7 @@ def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin
     assert other.stat().st_mode & 0o777 == 0o600
     assert taskd("key", "show", "--key-file", str(other)).out == shown
     ran = taskd("key", "show", "--role", "scheduler", "--key-file", str(other))
-    assert (ran.code, "holds a worker key" in ran.err) == (1, True)
+    assert (ran.code, "contains a worker key" in ran.err) == (1, True)
 
 
 def test_a_key_is_created_in_advance_and_never_overwritten(taskd: Taskd, home: Path) -> None:
@@ -371,11 +371,11 @@ def test_a_token_that_cannot_be_used_yet_says_so(taskd: Taskd, home: Path, monke
 def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ran = taskd("config", "check")
     assert ran.code == 0
-    assert "(does not exist): no mistakes; 0 settings differ from the defaults" in ran.out
+    assert "(does not exist): no errors; 0 settings differ from the defaults" in ran.out
     file = home / "taskd.toml"
     file.write_text('[node]\nname = "arm"\n[worker]\nslots = 3\nlabels = { disk = "ssd" }\n')
     ran = taskd("config", "check", str(file))
-    assert f"{file}: no mistakes; 3 settings differ" in ran.out
+    assert f"{file}: no errors; 3 settings differ" in ran.out
     assert "worker.labels  disk=ssd" in ran.out
     assert json.loads(taskd("config", "check", str(file), "--json").out)["changed"]["worker.slots"] == 3
     assert json.loads(taskd("config", "show", "--config", str(file), "--json").out)["worker.slots"] == 3
@@ -428,7 +428,7 @@ def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Pat
     } == set(levels)
     assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok"), str(found)
     text = taskd("doctor").out
-    assert "answers on" not in text
+    assert "responds on" not in text
     assert re.search(r"\d+ (other )?checks passed\n$", text)
     daemon.stop()
     assert "taskd key import" in taskd("doctor").out
@@ -450,8 +450,8 @@ def test_the_doctor_finds_what_is_wrong(
     assert found["key"][0] == "fail"
     assert "can be read by other users" in found["key"][1]
     assert found["version"][0] == found["privacy"][0] == "warn"
-    daemon.service.change_cluster(health="down", problems=[problem("no_leader", "the leader, head, does not answer")])
-    assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, does not answer")
+    daemon.service.change_cluster(health="down", problems=[problem("no_leader", "the leader, head, is not responding")])
+    assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, is not responding")
     daemon.stop()
     code, found = findings(taskd)
     assert (code, found["daemon"][0]) == (1, "fail")
@@ -527,7 +527,7 @@ def test_the_doctor_looks_at_permissions(
     (state / "scheduler").mkdir(parents=True)
     monkeypatch.setenv("TASKD_NODE_STATE_DIR", str(state))
     (state / "scheduler").chmod(0o777)
-    assert findings(taskd)[1]["state"] == ("fail", f"{state / 'scheduler'} can be changed by other users")
+    assert findings(taskd)[1]["state"] == ("fail", f"{state / 'scheduler'} is writable by other users")
     (state / "scheduler").chmod(0o700)
     Path(daemon.path).chmod(0o666)
     found = findings(taskd)[1]
@@ -594,7 +594,7 @@ def test_the_doctor_looks_at_the_disk(
     monkeypatch.setenv("TASKD_NETWORK_INTERFACES", "none0")
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1KiB")
     code, found = findings(taskd)
-    assert found["interfaces"] == ("fail", "no usable interface (wanted: none0)")
+    assert found["interfaces"] == ("fail", "no usable interface (configured: none0)")
     assert found["discovery"][0] == "warn"
     monkeypatch.setenv("TASKD_NETWORK_MDNS", "off")
     assert findings(taskd)[1]["discovery"][0] == "ok"

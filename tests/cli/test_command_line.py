@@ -39,7 +39,7 @@ def all_commands() -> list[tuple[str, ...]]:
 def test_without_arguments_the_commands_are_listed_by_group(taskd: Taskd) -> None:
     ran = taskd()
     assert ran.code == 0
-    for text in ("Run work:", "Look:", "The cluster:", "submit ", "--help-all"):
+    for text in ("Run tasks:", "Inspect:", "Manage the cluster:", "submit ", "--help-all"):
         assert text in ran.out
     assert taskd("--help").out == ran.out
 
@@ -195,7 +195,9 @@ def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Pat
         ran = taskd("list", "--socket", str(tmp_path / "other"))
         thread.join()
     assert ran.code == 1
-    assert ran.err == "taskd: the server at that address does not speak HTTP: it began with '220 mail ready'\n"
+    assert (
+        ran.err == "taskd: the server at that address does not speak HTTP: its response began with '220 mail ready'\n"
+    )
 
 
 def test_errors_of_the_daemon_have_one_form(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -384,7 +386,7 @@ def test_a_terminal_gets_hints(
     reason = "there is no program 'fit' on this worker"
     daemon.service.end(silent, Report(), Outcome.SPAWN_FAILED, TaskState.FAILED, reason, worker=ARM)
     for options in ((), ("-f",)):
-        assert f"no output; it has ended: failed ({reason})" in at_terminal("logs", *options, silent)
+        assert f"no output; it has finished: failed ({reason})" in at_terminal("logs", *options, silent)
         assert at_terminal("logs", *options, loud) == "hi\r\n"
 
 

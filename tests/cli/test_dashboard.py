@@ -35,7 +35,7 @@ def test_it_serves_the_api_until_ctrl_c(start: Start, daemon: FakeDaemon) -> Non
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=20)
     assert (process.returncode, out) == (0, b"")
-    assert err.decode().splitlines()[1:] == ["Ctrl-C stops the dashboard.", "", "The dashboard has ended."]
+    assert err.decode().splitlines()[1:] == ["Ctrl-C stops the dashboard.", "", "The dashboard has stopped."]
 
 
 def test_the_browser_gets_the_code_in_a_private_file(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:

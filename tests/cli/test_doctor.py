@@ -32,7 +32,7 @@ def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) 
 
 
 @needs_root
-@pytest.mark.parametrize(("name", "text"), [("closed", "is private"), ("closed/state", "cannot be reached")])
+@pytest.mark.parametrize(("name", "text"), [("closed", "is private"), ("closed/state", "is not accessible")])
 def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.MonkeyPatch, name: str, text: str) -> None:
     monkeypatch.setattr("taskd.cli.commands.doctor_machine.is_in_memory", lambda path: False)
     with open_directory() as directory:

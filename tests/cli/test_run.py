@@ -30,7 +30,7 @@ def states(daemon: FakeDaemon) -> list[str]:
     [
         (("print", "hi", "oh"), (0, "hi\n", "oh\n")),
         (("exit", "7"), (7, "", "")),
-        (("signal", "9"), (137, "", "task ID failed: ended by signal 9 (SIGKILL)\n")),
+        (("signal", "9"), (137, "", "task ID failed: killed by signal 9 (SIGKILL)\n")),
         (("timeout",), (124, "", "task ID ran longer than its --timeout\n")),
         (("expire",), (1, "", "task ID did not start before its --deadline\n")),
     ],

@@ -70,7 +70,7 @@ def test_the_picture_answers_all_questions_on_80_columns() -> None:
     at = time.strftime("%H:%M:%S", time.localtime(AT_S))
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
         f"▲ 4 tasks stuck   cluster lab   7 machines   ada leads   {at}",
-        "tasks: 25 running, 812,004 waiting, 1,203 ending per second",
+        "tasks: 25 running, 812,004 waiting, 1,203 finishing per second",
         "reserved  cpus ████████░░ 78%   memory █░░░░░░░░░ 0%    gpus ██████████ 100%",
         "used      cpus █░░░░░░░░░ 10%   memory ████░░░░░░ 40%   gpus █████░░░░░ 50%",
         "",
@@ -138,7 +138,7 @@ def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon
     )
     ran = taskd("status")
     assert ran.code == 1
-    assert re.fullmatch(r"✗ down   nobody leads   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
+    assert re.fullmatch(r"✗ down   no leader   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
     assert json.loads(taskd("status", "--json").out)["live"]["problems"][0]["text"] == "none is connected"
     daemon.stop()
     assert taskd("status").code == taskd("status", "-w").code == 3
@@ -190,7 +190,7 @@ def test_a_terminal_is_drawn_over_and_goes_on_after_a_restart(daemon: FakeDaemon
     wait_for(b"\x1b[?1049h")
     wait_for(b"healthy")
     daemon.stop()
-    wait_for(b"nobody leads")
+    wait_for(b"no leader")
     daemon.start()
     wait_for(b"healthy")
     process.send_signal(signal.SIGTERM)

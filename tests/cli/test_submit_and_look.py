@@ -126,7 +126,7 @@ def test_handlers_services_and_shell_lines(taskd: Taskd, daemon: FakeDaemon, tmp
         (("--gpus", "-1", "--", "x"), "'-1' is not a number of 0 or more"),
         (("--env", "NOT_THERE_AT_ALL", "--", "x"), "there is no variable NOT_THERE_AT_ALL"),
         (("--backoff", "start=1", "--", "x"), "not one of initial, factor, max and jitter"),
-        (("--retries", "-1", "--", "x"), "'-1' is not a whole number"),
+        (("--retries", "-1", "--", "x"), "'-1' is not an integer"),
         (("--nonsense", "--", "x"), "No such option"),
     ],
 )
@@ -253,7 +253,7 @@ def test_the_same_idempotency_key_makes_no_second_task(
     assert list(daemon.tasks) == [first.out.strip(), other.out.strip()]
     stdin('{"argv": ["true"]}')
     ran = taskd("submit", "--idempotency-key", "k", "--from-json", "-")
-    assert (ran.code, "in a file give each task an `id` of its own" in ran.err) == (2, True)
+    assert (ran.code, "in a file, give each task a unique `id`" in ran.err) == (2, True)
 
 
 def test_a_submission_is_sent_again_with_the_same_id(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -372,7 +372,7 @@ def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -
     second = replace(attempt, number=2, term=Term(5, 1, 1))
     daemon.service.doubted.add(TERM.node_id)
     page = page_with(failed, second, retries=1)
-    assert "provisional  it ended while a scheduler was offline" in page
+    assert "provisional  it finished while a scheduler was offline" in page
     assert json.loads(taskd("wait", "last", "--json").out)["provisional"] is True
     for text in ("history", "started by node"):
         assert text not in page, "one attempt after the other"
@@ -408,7 +408,7 @@ def test_ids_may_be_given_by_their_end(taskd: Taskd, daemon: FakeDaemon) -> None
     assert json.loads(taskd("show", task_id[-6:], "--json").out)["id"] == task_id
     ran = taskd("show", "ffffffff")
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "taskd: no task's id ends in ffffffff\n"
+    assert ran.err == "taskd: no task ID ends in ffffffff\n"
 
 
 def test_logs_keep_the_streams_apart(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -441,7 +441,7 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     ran = taskd("explain", "last")
     assert "No node" not in ran.out
     assert "when back" in ran.out
-    assert "not known" in ran.out
+    assert "unknown" in ran.out
     daemon.service.explanations[0].update(position=1)
     assert "1 task comes first" in taskd("explain", "last").out.splitlines()
     text = "2 of its tasks are running, 42 are waiting"
@@ -466,7 +466,7 @@ def test_show_says_when_a_task_runs_elsewhere(taskd: Taskd, daemon: FakeDaemon) 
 def test_explain_of_a_task_that_has_ended_gives_the_cause(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "exit", "7", "\x1b")
     ran = taskd("explain", "last")
-    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]}: it has ended: failed (exit code 7: \\x1b)\n"
+    assert ran.out == f"task {next(iter(daemon.tasks))[-8:]}: it has finished: failed (exit code 7: \\x1b)\n"
 
 
 def test_events_are_lines(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -485,13 +485,13 @@ def test_events_are_lines(taskd: Taskd, daemon: FakeDaemon) -> None:
     ran = taskd("events")
     assert [line.split(maxsplit=1)[1] for line in ran.out.splitlines()] == [
         "task        failed      faf5b087 on arm (id 2)  x\\x1b[2J",
-        "leader      changed     head (id 1) is the leader now, term 5",
-        "leader      changed     head (id 1) is the leader now",
+        "leader      changed     head (id 1) is now the leader, term 5",
+        "leader      changed     head (id 1) is now the leader",
         "durability  local       no standby is in sync: new tasks are on one disk only",
-        "durability  replicated  a standby now keeps a copy of everything",
-        "standby     in sync     spare (id 7) has a copy of everything",
-        "standby     gone        spare (id 7) no longer keeps a copy",
-        "standby     behind      slow (id 8) is too slow: its copy does not count for now",
+        "durability  replicated  a standby now has a complete replica",
+        "standby     in sync     spare (id 7) has a complete replica",
+        "standby     gone        spare (id 7) no longer keeps a replica",
+        "standby     behind      slow (id 8) is lagging: its replica does not count for now",
         "node        up          new (id 9)",
         "node        lost        new (id 9)  closed",
         "task        queued      faf5b087",
@@ -556,7 +556,7 @@ def test_wait_keeps_its_time_without_a_leader_and_without_an_answer(
         told = "taskd: the daemon did not find these tasks in time\n"
         assert taskd("wait", "last", *silent) == (124, "", told)
         assert taskd("wait", "--queue", "bulk", "-q", *silent) == (124, "", "")
-        assert taskd("wait", "0" * 36, *silent) == (124, "", "taskd: 1 task of 1 had not ended in time\n")
+        assert taskd("wait", "0" * 36, *silent) == (124, "", "taskd: 1 task of 1 did not finish in time\n")
 
 
 def test_wait_for_many(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -578,7 +578,7 @@ def test_wait_says_which_command_failed_and_why(taskd: Taskd, daemon: FakeDaemon
 def test_wait_has_a_timeout(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "hold")
     ran = taskd("wait", "--timeout", "50ms", "last")
-    assert ran == (124, "", "taskd: 1 task of 1 had not ended in time\n")
+    assert ran == (124, "", "taskd: 1 task of 1 did not finish in time\n")
     ran = taskd("wait", "--timeout", "50ms", "--queue", "default")
     assert ran.code == 124
     assert taskd("wait", "--queue", "other").code == 0
@@ -588,7 +588,7 @@ def test_cancel_by_id_and_by_filter(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "true")
     taskd("submit", "--queue", "q", "--", "hold")
     assert taskd("cancel", "last").out == f"cancelled hold ({list(daemon.tasks)[-1][-8:]})\n"
-    assert taskd("cancel", "last").out == "cancelled 0 tasks, 1 had already ended\n"
+    assert taskd("cancel", "last").out == "cancelled 0 tasks, 1 had already finished\n"
     taskd("submit", "--queue", "q", "--name", "n", "--", "hold")
     ran = taskd("cancel", "--queue", "q", "--owner", "me", "--name", "n", "--json")
     assert len(json.loads(ran.out)["ids"]) == 1
@@ -607,7 +607,7 @@ def test_two_variables_may_not_name_two_daemons(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TASKD_ACCESS", "laptop.access")
-    assert "both name a daemon" in taskd("submit", "--", "true").err
+    assert "are both set" in taskd("submit", "--", "true").err
     assert not daemon.tasks
 
 
@@ -628,11 +628,11 @@ def test_retry_makes_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired"]
     taskd("submit", "--", "hold")
     first, *_, last = daemon.tasks
-    why = "taskd: it has not ended; to wait for completion: taskd wait last\n"
+    why = "taskd: it has not finished; to wait for completion: taskd wait last\n"
     assert taskd("retry", "last") == (1, "", why)
     assert taskd("retry", "--json", "last") == (1, '{"ids": [], "not_retried": []}\n', why)
     ran = taskd("retry", first, last)
-    assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "taskd: 1 task of 2 has not ended\n")
+    assert (ran.code, len(ran.out.split()), ran.err) == (0, 1, "taskd: 1 task of 2 has not finished\n")
     assert taskd("retry", "--queue", "none") == (0, "", "")
 
 

@@ -90,7 +90,9 @@ def test_a_list_whose_tasks_name_each_other_stays_whole_or_is_refused() -> None:
     count = LIST_TASKS_MAX + 1
     assert [length for length, _ in lists_of([plain] * count)] == [count - 1, 1]
     assert [length for length, _ in lists_of([linked, *[plain] * count], lambda: True)] == [count + 1]
-    with pytest.raises(ValueError, match=f"task {count + 1}: tasks that wait for each other must fit into one request"):
+    with pytest.raises(
+        ValueError, match=f"task {count + 1}: tasks that depend on each other must fit into one request"
+    ):
         list(lists_of([*[plain] * count, linked], iter([False] * count + [True]).__next__))
 
 

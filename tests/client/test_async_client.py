@@ -48,10 +48,10 @@ async def test_commands_and_services(client: AsyncClient) -> None:
 
 async def test_a_wait_times_out(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
-    with pytest.raises(TimeoutError, match="has not ended in time: it is running: every worker that could run it is"):
+    with pytest.raises(TimeoutError, match="did not finish in time: it is running: every worker that could run it is"):
         await handle.result(timeout=0.01)
     daemon.refuse(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
-    with pytest.raises(TimeoutError, match=r"has not ended in time$"):
+    with pytest.raises(TimeoutError, match=r"did not finish in time$"):
         await handle.result(timeout=0.01)
     assert not await handle.wait(timeout=0)
     with pytest.raises(TimeoutError):
@@ -103,7 +103,7 @@ async def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypa
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"):
         async with AsyncClient(tmp_path / "silent.sock") as client:
-            with pytest.raises(TimeoutError, match=r"task 1 has not ended in time$"):
+            with pytest.raises(TimeoutError, match=r"task 1 did not finish in time$"):
                 await AsyncHandle(client, "1").result(timeout=0.05)
 
 
@@ -181,7 +181,7 @@ async def test_looking_around(client: AsyncClient) -> None:
     assert [queue.name for queue in await client.queues()] == ["ci"]
     assert (await client.handlers())[0].type == "resize"
     assert (await (await client.find("last")).info()).is_finished
-    with pytest.raises(ApiError, match="no task's id ends in ffffffff"):
+    with pytest.raises(ApiError, match="no task ID ends in ffffffff"):
         await client.find("ffffffff")
 
 

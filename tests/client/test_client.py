@@ -137,10 +137,10 @@ def test_cancel_wins_over_a_task_that_runs(client: Client, daemon: FakeDaemon) -
 
 def test_a_wait_times_out(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
-    with pytest.raises(TimeoutError, match="has not ended in time: it is running: every worker that could run it is"):
+    with pytest.raises(TimeoutError, match="did not finish in time: it is running: every worker that could run it is"):
         handle.result(timeout=0.01)
     daemon.refuse(f"/v1/tasks/{handle.id}/explain", 404, "not_found")
-    with pytest.raises(TimeoutError, match=r"has not ended in time$"):
+    with pytest.raises(TimeoutError, match=r"did not finish in time$"):
         handle.result(timeout=0.01)
     assert not handle.wait(timeout=0)
     daemon.release("late")
@@ -230,7 +230,7 @@ def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: p
     for module in ("request", "client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
-        with pytest.raises(TimeoutError, match=r"task 1 has not ended in time$"):
+        with pytest.raises(TimeoutError, match=r"task 1 did not finish in time$"):
             Handle(client, "1").result(timeout=0.05)
         with pytest.raises(TimeoutError, match="in time"):
             client.map("echo", [{}], timeout=0.05)
@@ -349,7 +349,7 @@ def test_map_of_very_many_is_split_and_bounded(client: Client, daemon: FakeDaemo
 def test_map_splits_by_size_too(client: Client, daemon: FakeDaemon) -> None:
     assert list(client.map("echo", [{"value": LONGEST_VALUE}] * 9)) == [LONGEST_VALUE] * 9
     assert [len(body) for body in daemon.bodies] == [3, 3, 3]
-    with pytest.raises(ValueError, match="more than a request may hold"):
+    with pytest.raises(ValueError, match="exceeds the request size limit"):
         list(client.map("echo", [{"value": "x" * (17 << 20)}]))
     with pytest.raises(TypeError, match="dict of names and values"):
         list(client.map("echo", [1]))  # type: ignore[list-item]
@@ -484,7 +484,7 @@ def test_errors_carry_code_and_field(client: Client) -> None:
         client.submit_command(["true"], memory="lots")
     error = caught.value
     assert (error.status, error.code, error.field) == (400, "invalid", "memory")
-    assert error.message == "'lots' is not a size: write bytes, or text such as 2GiB, 500MB, 512k"
+    assert error.message == "'lots' is not a size: use a number of bytes, or a value such as 2GiB, 500MB or 512k"
     assert pickle.loads(pickle.dumps(error)).field == "memory"
 
 

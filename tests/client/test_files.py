@@ -309,7 +309,7 @@ def test_missing_files_are_reported() -> None:
         "wrote 1 file to a new directory, because another file or directory is in the way: task-one/1.csv",
         "2 tasks have returned no file that matches --fetch '*.csv'",
         "1 task has neither succeeded nor returned a file",
-        "2 tasks have not ended: taskd wait sweep",
+        "2 tasks have not finished: taskd wait sweep",
     ]
 
 

@@ -111,7 +111,7 @@ def test_rows_of_a_file_multiply_with_other_values(tmp_path: Path) -> None:
         (["a=1", "a=2"], "the name a appears twice"),
         (["a=1-1001", "b=1-1000"], "1,001 x 1,000 = 1,001,000 tasks"),
         (["a=1-99999999999999"], "has more than the 1,000,000 tasks"),
-        (["short.csv"], "line 3 has 1 values, and the first line has 2 names"),
+        (["short.csv"], "line 3 has 1 values, but the first line has 2 names"),
     ],
 )
 def test_values_that_cannot_be_meant_are_refused(tmp_path: Path, each: list[str], message: str) -> None:

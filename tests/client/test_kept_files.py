@@ -94,5 +94,5 @@ def test_a_worker_that_is_off_does_not_stop_the_fetch_from_another(daemon: FakeD
     located = Directories([DirectoryView("two", "lab2", "unreachable"), DirectoryView("one", "lab1", "kept")])
     daemon.answer("/v1/tasks/directories", ApiResponse(body=msgspec.json.encode(located)))
     offer(daemon, ApiResponse(body=archive_of(KEPT)))
-    assert "lab2, which does not answer" in fetch(daemon, "two", "one").problem
+    assert "lab2, which is not responding" in fetch(daemon, "two", "one").problem
     assert written() == {"two": "returned", **KEPT}

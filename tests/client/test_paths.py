@@ -94,7 +94,7 @@ def test_a_file_left_by_a_dead_daemon_is_no_daemon(user: Path) -> None:
         paths.find_socket()
     assert str(user) in caught.value.message
     assert "with --socket or TASKD_SOCKET: D/taskd.sock" in caught.value.message
-    with pytest.raises(NoDaemon, match=r"nothing listens on it.*with --socket or TASKD_SOCKET"):
+    with pytest.raises(NoDaemon, match=r"nothing is listening on it.*with --socket or TASKD_SOCKET"):
         paths.find_socket(str(user / "taskd.sock"))
 
 

@@ -77,7 +77,7 @@ def test_only_a_large_waste_of_memory_is_reported() -> None:
 
 @pytest.mark.parametrize("value", ["..", "/etc", "a/../../b", ".ssh", "", "C:x"])
 def test_a_value_from_the_daemon_cannot_choose_another_directory(value: str) -> None:
-    with pytest.raises(InvalidRequest, match="cannot be a part of --to"):
+    with pytest.raises(InvalidRequest, match="cannot be used in --to"):
         directory_for("{lr}", Result("", "succeeded", index=1, parameters={"lr": value}))
 
 

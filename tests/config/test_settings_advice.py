@@ -58,14 +58,16 @@ IN_THE_FILE = {
     ),
     "a certificate alone": Remedy(
         "api.certificate = '/c'",
-        r", (\S+) = .* name both",
+        r", (\S+) = .* specify both",
         "api.certificate = '/c'\nADVICE = '/k'",
         [{"api.certificate": "/c", "api.certificate_key": "/k"}],
     ),
     "a section as a key": Remedy("worker = true", r"write (\S+) above", "ADVICE\nslots = 3", [{"worker.slots": 3}]),
-    "an unknown key": Remedy("worker.xyz = 3", r"there are (\w+)", "worker.ADVICE = 3", [{"worker.slots": 3}]),
+    "an unknown key": Remedy("worker.xyz = 3", r"valid keys are (\w+)", "worker.ADVICE = 3", [{"worker.slots": 3}]),
     "a key without a section": Remedy("slots = 3", "below (.*)", "ADVICE\nslots = 3", [{"worker.slots": 3}]),
-    "an unknown section": Remedy("xyz.name = 'a'", r"there are (\w+)", "ADVICE.name = 'a'", [{"node.name": "a"}]),
+    "an unknown section": Remedy(
+        "xyz.name = 'a'", r"valid sections are (\w+)", "ADVICE.name = 'a'", [{"node.name": "a"}]
+    ),
 }
 NAMES_OF_VARIABLES = {
     "a variable without a section": Remedy("TASKD_SLOTS", r"you mean (\w+)", "ADVICE", [3]),

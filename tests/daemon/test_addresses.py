@@ -115,14 +115,14 @@ def test_an_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, cap
     path.chmod(0o600)
     with caplog.at_level(logging.INFO, "taskd"):
         assert loaded(path).known_hosts(monotonic()) == {}
-    assert [it.message for it in caplog.records] == ["the file of known addresses cannot be read"]
+    assert [it.message for it in caplog.records] == ["cannot read the known addresses file"]
 
 
 async def test_a_failed_save_does_not_stop_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "addresses.json").mkdir()
     with caplog.at_level(logging.INFO, "taskd"):
         await stopped(Addresses(tmp_path / "addresses.json", Net("10.0.0.1")))
-    assert [it.message for it in caplog.records] == ["the file of known addresses cannot be written"]
+    assert [it.message for it in caplog.records] == ["cannot write the known addresses file"]
 
 
 async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: Path) -> None:

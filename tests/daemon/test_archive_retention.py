@@ -59,7 +59,7 @@ async def test_the_owner_who_has_most_loses_the_oldest_and_learns_why(lab: Simul
     new = await result(lab, "cleo", 400)
     await lab.pass_days(2)
     assert stored(lab) == {of_ana, second, third, new}
-    assert b"their room was needed" in (await lab.leader.ask("GET", first)).body
+    assert b"their space was needed" in (await lab.leader.ask("GET", first)).body
 
 
 async def test_a_clock_that_is_ahead_makes_no_result_old(lab: SimulatedLab) -> None:

@@ -92,7 +92,7 @@ def test_a_full_disk_blocks_no_request_and_is_logged_once(tmp_path: Path, caplog
     with caplog.at_level(logging.INFO, "taskd"):
         record(audit)
         record(audit)
-    assert [it.message for it in caplog.records] == ["the audit file cannot be written"]
+    assert [it.message for it in caplog.records] == ["cannot write the audit file"]
 
 
 def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

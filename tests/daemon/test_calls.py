@@ -453,7 +453,7 @@ async def test_an_answer_that_breaks_is_seen_to_break() -> None:
         response = await pair.ask()
         assert response.stream is not None
         assert await anext(response.stream) == b"first"
-        with pytest.raises(BrokenOff, match="in the middle"):
+        with pytest.raises(BrokenOff, match="aborted its response"):
             await anext(response.stream)
 
 
@@ -471,7 +471,7 @@ async def test_a_bug_in_one_answer_costs_that_call_alone(is_streaming: bool) -> 
         raise ZeroDivisionError
 
     async with joined(answer) as pair:
-        with pytest.raises(BrokenOff, match="in the middle"):
+        with pytest.raises(BrokenOff, match="aborted its response"):
             await read(await pair.ask("/bad"))
         assert (await pair.ask("/good")).status == 201
 
@@ -484,7 +484,7 @@ async def test_a_silent_peer_is_not_waited_for_for_ever(monkeypatch: pytest.Monk
         raise AssertionError
 
     async with joined(answer) as pair:
-        with pytest.raises(Unavailable, match="did not answer"):
+        with pytest.raises(Unavailable, match="did not respond"):
             await pair.ask()
 
 
@@ -501,7 +501,7 @@ async def test_an_answer_beyond_the_flow_control_window_is_refused() -> None:
         for _ in range(AHEAD // CHUNK + 2):
             pair.to_worker.send(WORKER, msg.ResponsePart(1, bytes(CHUNK), False))
         await loop_turns()
-        with pytest.raises(Unavailable, match="more than was asked for"):
+        with pytest.raises(Unavailable, match="more than was requested"):
             await read(await asking)
         assert isinstance(pair.to_leader.sent[-1], msg.Abandon)
 

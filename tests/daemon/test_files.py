@@ -122,7 +122,7 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
         copy.unlink()
         peers[0] = replace(peers[0], node=replace(node, boot=2))
         await until(files.process.copies_problems)
-        assert files.process.copies_problems()[2].startswith("standby lacks 1 archive")
+        assert files.process.copies_problems()[2].startswith("standby is missing 1 archive")
     finally:
         running.cancel()
 

@@ -196,7 +196,7 @@ def test_a_visible_number_does_not_move_to_a_hidden_card(machine, monkeypatch):
 
 def test_a_card_with_two_names_counts_once(machine):
     machine.inventory.setting = ("0", "GPU-0f")
-    machine.assert_offers(["0"], "name one GPU twice")
+    machine.assert_offers(["0"], "list one GPU twice")
 
 
 @pytest.mark.parametrize("path", NVIDIA_FILES)

@@ -113,7 +113,7 @@ async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi:
     smi.before("sleep 3600")
     while not monitor.inventory.problems():
         await monitor.open()
-    assert "does not answer" in monitor.inventory.problems()[0].text
+    assert "did not respond" in monitor.inventory.problems()[0].text
     assert devices.unoffered_amount == 0
     smi.before("")
     monitor, _ = monitor_of(supervisor)
@@ -130,7 +130,7 @@ async def test_only_one_check_runs_at_a_time_and_each_query_is_answered(
     for time_max_s in (60.0, 60.0, 0.0):
         supervisor.query_gpus(msg.QueryGpus(time_max_s), reports.put_nowait)
     assert (await reports.get()).error == ""
-    assert "the GPU driver does not answer" in (await reports.get()).error
+    assert "the GPU driver did not respond" in (await reports.get()).error
     await asyncio.to_thread((smi.directory / "pipe").write_text, "late")
     assert "late" in (await reports.get()).error
     assert (smi.directory / "starts").read_text() == "\n"

@@ -58,7 +58,7 @@ class RestartedWorker:
 
 async def test_a_recent_copy_replaces_a_directory_that_may_be_damaged() -> None:
     text = await RestartedWorker().resume()
-    assert "continues from the copy" in text
+    assert "continues from the snapshot" in text
     assert "taskd fetch 00000000 . --attempt 2" in text
 
 

@@ -434,7 +434,7 @@ async def test_min_replicas_refuses_a_task_whose_files_have_no_copy(stage: Stage
     stage.lead()
     stage.scheduler.settings = SchedulerSettings(min_replicas=1)
     stage.keep_files.return_value = False
-    with pytest.raises(Unavailable, match="a copy of their files"):
+    with pytest.raises(Unavailable, match="a replica of their files"):
         await stage.service.api.tasks.submit(new(1))
     assert stage.told == []
 
@@ -488,7 +488,10 @@ async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
 
 @pytest.mark.parametrize(
     ("error", "text"),
-    [(NoLeader(), "^No scheduler leads"), (Unavailable("no copy"), "^only the first 120 tasks .* accepted: no copy")],
+    [
+        (NoLeader(), "^The cluster currently has no leader"),
+        (Unavailable("no copy"), "^only the first 120 tasks .* accepted: no copy"),
+    ],
 )
 async def test_a_list_that_fails_midway_frees_its_capacity_and_names_accepted_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str

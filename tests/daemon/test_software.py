@@ -102,7 +102,7 @@ async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers
     while not software.problems:
         await software.check()
     assert [problem.text for problem in software.problems] == [
-        "the software 'far' is not offered, because its disk does not answer"
+        "the software 'far' is not offered, because its disk is not responding"
     ]
     assert ("software.near" in software.labels, "software.far" in software.labels) == (True, False)
     assert len(waiting) == 1

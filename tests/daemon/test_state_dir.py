@@ -180,7 +180,7 @@ def test_a_scheduler_has_its_store_id_in_its_database(tmp_path):
 
 def test_an_id_asked_for_is_taken_once_and_another_refused(tmp_path):
     assert new_identity(tmp_path, wanted_id=5).node_id == 5
-    with pytest.raises(ConfigError, match=r"node id 6 was requested, but .* belongs to node 5") as caught:
+    with pytest.raises(ConfigError, match=r"node ID 6 was requested, but .* belongs to node 5") as caught:
         new_identity(tmp_path, wanted_id=6)
     assert caught.value.field == "node.id"
     assert new_identity(tmp_path).node_id == 5
@@ -293,7 +293,7 @@ def test_a_foreign_listener_keeps_its_socket(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))
     listener.listen()
-    with pytest.raises(AlreadyRunning, match="another daemon answers on"):
+    with pytest.raises(AlreadyRunning, match="another daemon is listening on"):
         choose_socket(NodeSection(socket=str(path)), ("worker",))
     assert path.exists()
 

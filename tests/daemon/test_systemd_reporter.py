@@ -144,8 +144,8 @@ async def test_the_watchdog_is_not_fed_during_a_stall(
         signs.trouble = ""
         assert [await listener.hear(), await listener.hear()] == ["WATCHDOG=1"] * 2
     assert [record.message for record in caplog.records] == [
-        "this daemon does not respond; it will be restarted if that continues",
-        "this daemon responds again",
+        "this daemon is not responding; it will be restarted if this continues",
+        "this daemon is responding again",
     ]
 
 
@@ -216,15 +216,15 @@ async def test_a_peer_that_stays_connected_without_data_is_unhealthy(tmp_path: P
 
 async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     health_check = HealthCheck(str(tmp_path / "s"), float, 2.5)
-    assert "does not answer" in await health_check.why_unhealthy()
+    assert "is not responding" in await health_check.why_unhealthy()
     async with answering(tmp_path / "s", b""):
-        assert "does not answer" in await health_check.why_unhealthy()
+        assert "is not responding" in await health_check.why_unhealthy()
     (tmp_path / "s").unlink(missing_ok=True)
     monkeypatch.setattr(manager_module, "ANSWER_S_MAX", 0.05)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "s"))
         deaf.listen()
-        assert "does not answer" in await health_check.why_unhealthy()
+        assert "is not responding" in await health_check.why_unhealthy()
 
 
 def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) -> None:

@@ -223,11 +223,11 @@ async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.M
     async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
         first, second, third = [await log.lines.get() for _ in range(3)]
     assert [text for _, text, _ in (first, second)] == [
-        "mDNS does not work; only schedulers named in [network] join are found"
+        "mDNS is not working; only schedulers listed in [network] join will be found"
     ] * 2
     assert "No such device" in first[2]["reason"]
     assert "Address already in use" in second[2]["reason"]
-    assert third[1] == "mDNS works again"
+    assert third[1] == "mDNS is working again"
 
 
 async def test_a_lack_of_file_descriptors_is_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -281,5 +281,5 @@ async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
         for _ in range(5):
             assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
     lines = [log.lines.get_nowait() for _ in range(log.lines.qsize())]
-    ignored = [fields["address"] for _, text, fields in lines if "is ignored" in text]
+    ignored = [fields["address"] for _, text, fields in lines if "ignoring an announced address" in text]
     assert len(ignored) == len(set(ignored)) == expected

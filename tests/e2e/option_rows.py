@@ -262,7 +262,7 @@ def _scheduling(earlier: str) -> dict[str, Row]:
         "delay": Row(cli=["--delay", "1s"], python={"delay": 1}, shown={"not_before": SET}, printed="not before"),
         "at": Row(cli=["--at", soon], python={"at": soon}, shown={"not_before": SET}, printed="not before", runs=False),
         "deadline": Row(
-            cli=["--deadline", "1h"], python={"deadline": "1h"}, shown={"deadline": SET}, printed="to begin by"
+            cli=["--deadline", "1h"], python={"deadline": "1h"}, shown={"deadline": SET}, printed="must start by"
         ),
         "timeout": Row(cli=["--timeout", "2h"], python={"timeout": "2h"}, shown={"timeout": 7200}, printed="2h"),
         "grace": Row(cli=["--grace", "9s"], python={"grace": 9}, shown={"grace": 9}),

@@ -87,12 +87,12 @@ CASES = {
     ),
     "a file of a failed task": Case(
         "echo mine >m; taskd run --fetch m --shell 'echo theirs >m; false'",
-        "among your files: (.*)",
+        "them in place: (.*)",
         "ADVICE; grep theirs m",
     ),
     "files of a task that has not ended": Case(
         "taskd fetch $(taskd submit --delay 3s --fetch m --shell 'echo 1 >m')",
-        "not ended: (.*)",
+        "not finished: (.*)",
         "ADVICE && taskd fetch last && test -e m",
     ),
     "failed tasks of a sweep": Case(
@@ -128,7 +128,7 @@ CASES = {
     ),
     "a paused machine in the doctor": Case(
         'taskd pause --socket "$WORKER"; taskd doctor',
-        "type there: (.*)",
+        "run on that machine: (.*)",
         'ADVICE --socket "$WORKER" && ! taskd doctor | grep paused',
     ),
     "a drained machine": Case(
@@ -173,7 +173,7 @@ CASES = {
         "touch go; ADVICE --wait && taskd show a | grep succeeded",
     ),
     "a task that waits in show": Case(
-        "taskd show $(taskd submit --delay 1h true)", "why it waits: (.*)", "ADVICE | grep BeginTime"
+        "taskd show $(taskd submit --delay 1h true)", "why it is waiting: (.*)", "ADVICE | grep BeginTime"
     ),
     "left files in show": Case(
         "taskd run --send . --shell 'echo 1 >m'; taskd show last",
@@ -247,7 +247,7 @@ CASES = {
     ),
     "a line that is not used": Case(
         "echo 7 >l; taskd submit --each-line l echo",
-        r"its line, write (\S+),",
+        r"the line, use (\S+),",
         "taskd submit --each-line l --wait test ADVICE = 7",
     ),
     "lines that end with NUL": Case(
@@ -323,7 +323,7 @@ CASES = {
     "a paused queue": Case("taskd queue pause 'a b'", "again: (.*)", "ADVICE && taskd run --queue 'a b' true"),
     "a task in a paused queue": Case(
         "taskd queue pause 'c d'; taskd explain $(taskd submit --queue 'c d' true)",
-        r"resumes it: (.*) \(",
+        r"resume it: (.*) \(",
         "ADVICE && taskd wait last",
     ),
     "no setting of a queue": Case("taskd queue set 'e f'", "Example: (.*)", "ADVICE"),
@@ -366,7 +366,7 @@ CASES = {
     ),
     "a guessed field for the command": Case(
         'echo \'{"command": "true"}\' | taskd submit --from-json -',
-        r"words in `(\w+)`",
+        r"arguments in `(\w+)`",
         'echo \'{"ADVICE": ["true"]}\' | taskd submit --from-json - --wait',
     ),
     "a secret that is not given": Case(
@@ -396,9 +396,9 @@ CASES = {
         "taskd slurm install 'a b'", "To use them: (.*)", "ADVICE; sbatch --wait --wrap true"
     ),
     "sbatch as a command of taskd": Case("taskd sbatch", "itself: (.*)", "HOME=$PWD; ADVICE && taskd-slurm/sinfo"),
-    "a job on two machines": Case("sbatch --nodes=2 --wrap true", r"write (\S+),", "sbatch ADVICE --wait --wrap true"),
+    "a job on two machines": Case("sbatch --nodes=2 --wrap true", r"pass (\S+),", "sbatch ADVICE --wait --wrap true"),
     "a misspelt option of sbatch": Case(
-        "sbatch --job-nmae=x --wrap true", r"write (\S+),", "sbatch ADVICE=x --wait --wrap true"
+        "sbatch --job-nmae=x --wrap true", r"pass (\S+),", "sbatch ADVICE=x --wait --wrap true"
     ),
     "a job that is too large": Case("sbatch --gpus=9 --wrap true", "machines have: (.*)", "ADVICE | grep worker1"),
     "a list of machines": Case(
@@ -415,11 +415,11 @@ CASES = {
         "sbatch --wait --wrap 'srun -n 3 ADVICE true'",
     ),
     "a job as an argument of sacct": Case(
-        "sacct $(sbatch --parsable --wait --wrap true)", "write (.*)", "sacct ADVICE | grep COMPLETED"
+        "sacct $(sbatch --parsable --wait --wrap true)", "pass (.*)", "sacct ADVICE | grep COMPLETED"
     ),
     "a requeue after the end": Case(
         "sbatch --parsable --wait --wrap 'echo >>runs' >id; scontrol requeue $(cat id)",
-        "has ended: (.*) NUMBER",
+        "finished job: (.*) NUMBER",
         "ADVICE $(cat id) --wait && test $(wc -l <runs) = 2",
     ),
     "no job to cancel": Case(
@@ -427,7 +427,7 @@ CASES = {
     ),
     "a file of a failed task for another directory": Case(
         "taskd run --fetch m --to 'a b' --shell 'echo 1 >m; false'",
-        "among your files: (.*)",
+        "them in place: (.*)",
         "ADVICE; test -e 'a b/m'",
     ),
 }
@@ -507,7 +507,7 @@ def test_a_port_with_a_number_is_called_that_of_the_machine(bash: Bash) -> None:
         ("taskd run -e TASKD_ATTEMPT=9 true", "the worker sets this variable"),
         ("taskd run --backoff 5s true", "without --retries"),
         ("taskd run --at '2020-01-01 10:00' true", "has passed"),
-        ("taskd run --name last true", "only by its id"),
+        ("taskd run --name last true", "only by its ID"),
         ("taskd run --name 'taskd doctor' true; taskd list --name 'taskd doctor'", "succeeded"),
         ("taskd run --shell 'echo o; echo e >&2' &>/dev/null; taskd logs last --stdout --stderr 2>/dev/null", "o\n"),
         ("taskd schedule add s --every 1d --zone Asia/Tokyo true", "only for --cron"),

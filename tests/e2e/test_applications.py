@@ -290,7 +290,7 @@ def test_a_deploy_lets_running_calls_finish_and_broken_code_changes_only_the_sta
     gate.touch()
     assert (old.result()[0], outcomes(old)) == (0, ["ok"])
 
-    assert "no handlers any more" in app.deploy("")
+    assert "no longer have any handlers" in app.deploy("")
     assert "SyntaxError" in app.deploy("(")
     assert versions() == [1, 1]
     eventually(lambda: any("the old handlers still run" in text for text in app.problems()))

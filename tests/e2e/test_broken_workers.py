@@ -181,7 +181,7 @@ def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
     runs = lab.directory / "runs"
     with frozen(supervisor_pid(broken_worker(lab).home)):
         run_entries(lab, 16, f"echo $TASKD_INDEX >> {runs}; sleep 0.2")
-        wait_until_out_of_order(lab, "the task supervisor does not answer")
+        wait_until_out_of_order(lab, "the task supervisor is not responding")
     wait_until_it_returns(lab)
     assert len(runs.read_text().split()) == 16
 
@@ -189,7 +189,7 @@ def test_entries_leave_a_frozen_supervisor_and_run_once(lab: Cluster) -> None:
 def test_an_idle_worker_notices_a_frozen_supervisor(lab: Cluster) -> None:
     lab.start(1, env=SLOTS)
     with frozen(supervisor_pid(broken_worker(lab).home)):
-        wait_until_out_of_order(lab, "does not answer")
+        wait_until_out_of_order(lab, "is not responding")
     wait_until_it_returns(lab)
 
 

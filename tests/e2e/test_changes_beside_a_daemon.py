@@ -105,7 +105,7 @@ def test_a_certificate_that_expires_soon(fresh: Cluster, tmp_path: Path, monkeyp
     port = free_port()
     issue(13)
     head = fresh.add("head", "scheduler,worker", env=https_settings(tmp_path, port)).start()
-    assert_in_status(head, "head: the certificate for HTTPS expires on")
+    assert_in_status(head, "head: the HTTPS certificate expires on")
     renewed = issue(15)
     assert reload(head) == (0, "")
     assert served(port) == renewed
@@ -133,7 +133,7 @@ def test_a_certificate_that_is_not_valid_now(fresh: Cluster, tmp_path: Path, mon
         assert (code, reason in message, served(port)) == (1, True, valid)
     head.stop()
     head.start()
-    assert_in_status(head, "head: the certificate for HTTPS is not valid before")
+    assert_in_status(head, "head: the HTTPS certificate is not valid before")
     assert reload(head) == (0, ""), "a certificate that is already served does not stop a deployment"
 
 
@@ -224,7 +224,7 @@ def test_a_file_process_that_fails_for_a_reason_that_no_check_knows(fresh: Clust
         for number in range(3):
             with pytest.raises(TaskdError):
                 client.files.store(b"%d" % number)
-        assert_in_status(head, "head: the process that moves files has failed 3 or more requests in a row (uploads)")
+        assert_in_status(head, "head: the file server has failed 3 or more requests in a row (uploads)")
         in_the_way.unlink()
         client.files.store(b"now it works")
     assert_healthy(head)

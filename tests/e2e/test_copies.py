@@ -77,10 +77,12 @@ def test_the_files_the_curve_and_the_output_outlive_their_machine(
         task = client.submit_command(script)
         wait_for_copy(task, b"epoch=3")
         assert (taskd(["list"]), taskd(["show", "last"])) == (0, 0)
-        assert re.search(r"(?s)checkpoint \d+s old.*checkpoint +copied ", capfd.readouterr().out)
+        assert re.search(r"(?s)checkpoint \d+s old.*checkpoint +saved ", capfd.readouterr().out)
         crash(worker_of(fresh, task))
         assert taskd(["wait", "last"]) == 0
-        assert re.search(r"attempt 2 continues from the copy of .* the old path leads there", capfd.readouterr().err)
+        assert re.search(
+            r"attempt 2 continues from the snapshot of .* the old path leads there", capfd.readouterr().err
+        )
         assert "the real path of its directory has changed" in end_of(task).warnings[0]
         assert (task.fetch(), len(task.curves()[0].curves["loss"].x)) == (["./result"], 4)
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
@@ -93,7 +95,7 @@ def test_a_duplicate_on_the_same_machine_leaves_the_directory_of_a_live_attempt_
         wait_for_copy(task, b"saved")
         worker = worker_of(fresh, task)
         worker.kill()
-        eventually(lambda: "still runs on this machine" in str(task.info().attempts))
+        eventually(lambda: "is still running on this machine" in str(task.info().attempts))
         worker.start()
         go.write_text("")
         assert end_of(task).is_success
@@ -265,7 +267,7 @@ def test_a_repair_counts_for_an_entry_whose_last_retry_ended_before_its_turn(fre
         assert taskd(["queue", "resume", "long"]) == 0
         entering = [sys.executable, "-m", "taskd", "exec", last, "--", "rm", "lock"]
         subprocess.run(entering, stdin=subprocess.DEVNULL, check=True, timeout=60)
-        with pytest.raises(ApiError, match="the changes of `taskd exec` are only on"):
+        with pytest.raises(ApiError, match="the changes made with `taskd exec` are only on"):
             sweep.retry(constraints=["node=elsewhere"])
 
 
@@ -406,7 +408,7 @@ def test_wait_and_show_say_why_no_copy_is_taken(
     assert taskd(["submit", *options, "--resume", "--fetch", "ckpt", "--", "sh", "-c", script]) == 0
     with subprocess.Popen([sys.executable, "-m", "taskd", "wait", "last"], stderr=subprocess.PIPE, text=True) as wait:
         assert wait.stderr is not None
-        line = next(line for line in wait.stderr if "could not be copied" in line)
+        line = next(line for line in wait.stderr if "could not be snapshotted" in line)
         assert taskd(["show", "last.1" if options else "last"]) == 0
         wait.kill()
     assert reason in line

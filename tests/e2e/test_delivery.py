@@ -209,7 +209,7 @@ GIVEN_UP = {
     "stop of the supervisor": Way(
         EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the task supervisor on its machine"
     ),
-    "no progress": Way(SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to end"),
+    "no progress": Way(SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to stop"),
 }
 
 

@@ -91,7 +91,7 @@ def test_a_retry_has_the_present_files_and_names_those_that_are_gone(
     assert taskd(["retry", "last"]) == 0
     told = capfd.readouterr().err
     assert "files have changed" in told
-    assert "does not exist any more: c.txt" in told
+    assert "that were sent before: c.txt" in told
     assert taskd(["wait", "last"]) != 0
     with Client() as client:
         assert [client.find(f"last.{number}").output() for number in (2, 3)] == [b"good now", b"bad too"]
@@ -122,7 +122,7 @@ def test_files_of_one_name_do_not_fail_a_pipeline(here: Path, capfd: pytest.Capt
     write({"tasks.toml": sweep + join})
     assert taskd(["submit", "--wait", "--from-toml", "tasks.toml"]) == 0
     assert Path("all").read_text() == "1\n2\n"
-    assert "several tasks have returned the same name" in capfd.readouterr().err
+    assert "several tasks returned the same name" in capfd.readouterr().err
 
 
 def test_an_array_that_can_never_run_says_why_at_once(here: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -129,9 +129,9 @@ def test_sent_files_are_in_the_working_directory(shared: Cluster, tmp_path):
     [
         ({"fetch": ["out"]}, "return the contents"),
         ({"input": b"x"}, "as an argument"),
-        ({"max_tasks_per_child": 1}, "make a new Executor"),
-        ({"mp_context": multiprocessing.get_context("fork")}, "leave out mp_context"),
-        ({"initargs": (1,)}, "give one"),
+        ({"max_tasks_per_child": 1}, "create a new Executor"),
+        ({"mp_context": multiprocessing.get_context("fork")}, "omit mp_context"),
+        ({"initargs": (1,)}, "pass one"),
         ({"python": "/usr/bin/python3", "software": "torch"}, "only one of them"),
         ({"send": ["data"], "cwd": "/srv"}, "either"),
         ({"send": ["/no/such/file"]}, "/no"),
@@ -309,7 +309,7 @@ def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, capl
                 eventually(lambda: "no connected worker could ever run it" in caplog.text)
             finally:
                 future.cancel()
-            assert caplog.text.count(" waits: ") == 1
+            assert caplog.text.count(" is waiting: ") == 1
 
 
 def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas):
@@ -408,7 +408,7 @@ def test_a_forked_child_needs_its_own_executor(executor):
         try:
             executor.submit(abs, -2)
         except RuntimeError as error:
-            os._exit(0 if "make another one here" in str(error) else 1)
+            os._exit(0 if "create a new one here" in str(error) else 1)
         os._exit(2)
     assert os.waitpid(child, 0)[1] == 0
 

@@ -144,7 +144,7 @@ def test_the_next_step_gets_the_unchanged_matches_of_a_single_task(taskd: Taskd)
     taskd("submit --name count --send . --fetch counts/ --shell 'rm counts/deleted; echo new >counts/new'")
     _, messages = taskd("run -n --after last --after-files --fetch all --shell 'cat inputs/count/*/* >all'")
     assert Path("all").read_text() == "new\nsame\n"
-    assert "lacks 1 of the matching files" in messages
+    assert "is missing 1 of the matching files" in messages
     assert "inputs/count/counts/link" in messages
 
 

@@ -44,7 +44,7 @@ def test_the_files_of_lost_tasks_come_from_their_copies(
         finally:
             run.kill()
         assert Path("model").read_text() == "saved\n"
-        assert capfd.readouterr().err.count("from a copy of the task's directory, taken") == 1
+        assert capfd.readouterr().err.count("from a snapshot of the task's directory, taken") == 1
         assert [Path(path).read_text() for path in client.find("all").fetch()] == ["1\n", "2\n"]
     assert taskd(["wait", "all"]) != 0
     assert "taskd fetch" in capfd.readouterr().err

@@ -68,4 +68,4 @@ def test_one_task_gives_way_and_resumes(step: str, monkeypatch: pytest.MonkeyPat
         cluster.wait_leader(2)
         ended = standby.wait([*sweep, urgent])
         assert sorted(ended[task_id]["result"] for task_id in sweep) == [" started"] * 4 + [" started stopped started"]
-        assert sum("gave way to" in attempt["reason"] for task_id in sweep for attempt in attempts(task_id)) == 1
+        assert sum("was preempted by" in attempt["reason"] for task_id in sweep for attempt in attempts(task_id)) == 1

@@ -92,7 +92,7 @@ def test_a_dry_run_prints_the_commands_and_a_file_of_tasks_has_grids(taskd: Task
 
 def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: Path) -> None:
     refused = taskd("submit", "--each", "n=1", "2", "--wait", "--", "echo", "{n}")
-    assert (refused.returncode, "separate the values of --each by commas" in refused.stderr) == (2, True)
+    assert (refused.returncode, "separate the values of --each with commas" in refused.stderr) == (2, True)
     line = f"""echo "{{'n': $n}}"; test $n = 1 || test -e {tmp_path}/mended"""
     taskd("submit", "--each", "n=1-3", "--name", "partly", "--wait", "--shell", line)
     assert "is not a JSON object" in taskd("show", "partly.1").stdout
@@ -134,7 +134,7 @@ def test_a_wait_for_a_sweep_includes_its_retries(taskd: Taskd) -> None:
 def test_the_id_of_a_retry_means_its_sweep(taskd: Taskd) -> None:
     sweep = _overlapping(taskd, "whole")
     retried = taskd("retry", "whole", "n=1,2")
-    assert "1 task of 2 has not ended" in retried.stderr
+    assert "1 task of 2 has not finished" in retried.stderr
     assert taskd("cancel", retried.stdout.strip()).stdout == f"cancelled the whole sweep whole ({sweep[-8:]})\n"
     assert "2 of 2  2 cancelled" in taskd("wait", "whole").stderr
 

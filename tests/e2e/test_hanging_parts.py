@@ -62,7 +62,7 @@ def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tm
     worker = made.daemons[1]
     for count in range(1, FLAPPING_LOSSES + 1):
         os.kill(child_of(worker, FILES), signal.SIGKILL)
-        eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
+        eventually(lambda count=count: worker.log.read_text().count("the file server exited") == count)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "file_server", "keeps exiting")
 
@@ -107,7 +107,7 @@ def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> No
         standby = lab.schedulers[1]
         process = stop_file_process(standby, client)
         client.files.store(b"The standby gets this later.")
-        assert "is being replaced" not in standby.log.read_text()
+        assert "restarting it" not in standby.log.read_text()
         os.kill(process, signal.SIGCONT)
         assert_healthy(lab.schedulers[0])
 
@@ -126,9 +126,9 @@ def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: P
     worker = made.daemons[1]
     for count in (1, 2):
         os.kill(child_of(worker, FILES), signal.SIGSTOP)
-        eventually(lambda count=count: worker.log.read_text().count("is being replaced") == count, HEALS_S)
+        eventually(lambda count=count: worker.log.read_text().count("restarting it") == count, HEALS_S)
         run_with_a_new_file(made.head, tmp_path)
-    assert_shown(made.head, "file_server", "does not answer")
+    assert_shown(made.head, "file_server", "is not responding")
 
 
 def test_a_standby_takes_over_from_a_leader_whose_store_process_hangs(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_a_standby_takes_over_from_a_leader_whose_store_process_hangs(tmp_path: 
         assert ("database", "scheduler1") in named
         assert "worker1" not in {node for _, node in named}
         assert first.wait_exit() == 1
-        assert "does not answer, and was killed" in first.log.read_text()
+        assert "was not responding and was killed" in first.log.read_text()
         second.wait(submission.result())
 
 

@@ -119,7 +119,7 @@ def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -
         head.signal(signal.SIGHUP)
         eventually(lambda: unrelated_tasks_run() and listed() == expected and problems_of(head, "software"))
         assert request.result() == 503
-        assert "does not answer" in json.dumps(reload.result()["errors"])
+        assert "is not responding" in json.dumps(reload.result()["errors"])
     assert_healthy(head)
     assert head.wait(waiting)[waiting[0]]["state"] == "succeeded"
     assert status_over_https(port, token) == 200

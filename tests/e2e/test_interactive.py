@@ -92,7 +92,7 @@ def test_a_process_of_exec_ends_with_the_task_and_leaves_no_warning(lab: Replica
     eventually(lambda: handle.info().state == "running")
     words = taskd(lab, "exec", handle.id, "--", "sh", "-c", f"sleep 600 & touch {tmp_path}/end; wait")
     done = subprocess.run(words, input="", capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (137, "taskd: the task has ended\n")
+    assert (done.returncode, done.stderr) == (137, "taskd: the task has finished\n")
     assert handle.exception() is None
     assert not lab.head.ok("GET", f"/v1/tasks/{handle.id}")["attempts"][0].get("warnings")
 

@@ -112,7 +112,7 @@ def test_the_printed_command_writes_nothing_above_this_directory() -> None:
 def test_the_directory_of_another_system_user_is_not_read() -> None:
     top = Path(taskd("run --send sent --shell", "echo 1 >left; pwd").stdout.strip()).parent
     os.chown(top, 65534, -1)
-    assert "an earlier setting" in taskd("fetch last left", code=1).stderr
+    assert "an earlier" in taskd("fetch last left", code=1).stderr
 
 
 def test_errors_of_a_fetch_name_their_cause(lab: Replicas) -> None:
@@ -173,7 +173,7 @@ def test_a_growing_file_is_fetched_from_a_full_and_drained_worker(lab: Replicas,
     lab.head.ok("POST", "/v1/nodes/worker1/drain")
     try:
         taskd(f"fetch {task.id} log")
-        assert "has not ended" in taskd(f"clean {task.id}", code=1).stderr
+        assert "has not finished" in taskd(f"clean {task.id}", code=1).stderr
     finally:
         lab.head.ok("POST", "/v1/nodes/worker1/resume")
         task.cancel()
@@ -412,14 +412,14 @@ def test_an_owner_who_leaves_more_than_the_disk_holds_harms_nobody(small: Cluste
 @pytest.mark.usefixtures("small")
 def test_files_without_room_are_reported_as_lost() -> None:
     said = taskd("run --fetch none --shell 'head -c 190M /dev/zero >f'").stderr
-    assert "1 file (190MiB) is lost, because hand had no room" in said
+    assert "1 file (190MiB) is lost, because hand ran out of disk space" in said
 
 
 @pytest.mark.usefixtures("small")
 def test_a_state_without_a_copy_stays_on_a_disk_that_is_nearly_full() -> None:
     Path("images").write_text("")
     line = "test -e f && exec echo continued; head -c 182M /dev/zero >f; truncate -s 2T sparse; exit 1"
-    assert "no copy could be made" in taskd("run --resume --data images --shell", line, code=1).stderr
+    assert "the snapshot failed" in taskd("run --resume --data images --shell", line, code=1).stderr
     taskd("retry last --wait")
     assert taskd("logs last").stdout == "continued\n"
 

@@ -149,7 +149,7 @@ def test_a_command_that_would_lose_a_key_says_so(fresh: Cluster, tmp_path: Path)
     of_another_cluster = taskd("key", "show", "--key-file", str(tmp_path / "other.key"))
     for arguments, text, complaint in (
         (("rotate", "--key-file", str(path)), "", "on a scheduler's machine"),
-        (("import", "--key-file", str(fresh.key)), of_another_cluster, "holds a scheduler key"),
+        (("import", "--key-file", str(fresh.key)), of_another_cluster, "contains a scheduler key"),
         (("import", "--key-file", str(path)), "nonsense", "not a cluster key"),
         (("show", "--key-file", str(tmp_path / "none")), "", "there is no key"),
     ):

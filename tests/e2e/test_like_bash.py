@@ -226,7 +226,7 @@ def comparison(made: Cluster, tmp_path: Path) -> Comparison:
 def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     expected = comparison.in_bash(argv)
     found = comparison.in_taskd(argv, *options)
-    if b"ended by signal" in found.stderr:  # An interactive bash prints such a line too.
+    if b"killed by signal" in found.stderr:  # An interactive bash prints such a line too.
         found = found._replace(stderr=found.stderr.rpartition(b"taskd: task ")[0])
     # taskd's own notices. Latin-1 keeps all bytes.
     stderr = without_wait_notes(found.stderr.decode("latin-1")).encode("latin-1")

@@ -63,7 +63,7 @@ def test_a_sweep_ends_with_a_mail_and_so_does_its_retry(head: Daemon, inbox: Inb
             "2 failed, 2 succeeded",
             "all 2 with lr=0.1 failed: overflow",
             "",
-            f"Look: taskd results {array[-8:]}",
+            f"Details: taskd results {array[-8:]}",
             f"Run again: taskd retry {array[-8:]}",
         ],
     )

@@ -67,12 +67,12 @@ def test_a_result_waits_for_its_owner_until_its_room_is_needed(start: Start) -> 
     wait_until_all_is_old(*cluster.schedulers)
     eventually(lambda: cluster.head.ask("GET", "/v1/tasks/short")[0] == 404)
     assert statuses("first") == {"sent": "missing", "returned": "stored"}
-    assert "stored until the room is needed" in taskd("show first").stdout
+    assert "stored until the space is needed" in taskd("show first").stdout
     returning("third", "6M")
     # The standby evicts its replica only when it fetches the new result.
-    eventually(lambda: "their room was needed" in taskd("show first").stdout, WAIT_S)
-    assert "their room was needed" in taskd("fetch first", code=1).stderr
-    assert "their room was needed" in taskd("submit --after first --after-files -- true", code=1).stderr
+    eventually(lambda: "their space was needed" in taskd("show first").stdout, WAIT_S)
+    assert "their space was needed" in taskd("fetch first", code=1).stderr
+    assert "their space was needed" in taskd("submit --after first --after-files -- true", code=1).stderr
     assert taskd("run --after second --after-files --shell 'wc -c <inputs/second/second'").stdout == f"{3 << 20}\n"
     wait_until_all_is_old(*cluster.schedulers)
     assert "--after is no longer listed" in taskd("retry first --wait").stderr
@@ -236,5 +236,5 @@ def test_an_eviction_is_not_final_while_a_scheduler_is_away(start: Start, comes_
         taskd("node forget 2")
         for name in ("step", "training"):
             taskd(f"wait {name}", code=1)
-            assert "their room was needed" in first.ok("GET", f"/v1/tasks/{name}")["error"]["message"]
+            assert "their space was needed" in first.ok("GET", f"/v1/tasks/{name}")["error"]["message"]
         assert "1 task starts from the beginning" in taskd("retry training").stderr

@@ -37,13 +37,13 @@ def test_a_paused_machine_takes_no_tasks_until_it_is_resumed(
 
     assert said.startswith(eventually(why_closed)), "the pause has survived the restart"
     assert taskd(["resume", *here]) == 0
-    assert capsys.readouterr().out == "desk takes new tasks.\n"
+    assert capsys.readouterr().out == "desk accepts new tasks.\n"
     assert eventually(outcomes_when_running) == [None]
 
     fresh.add("lab", "worker", "--join", address, env=alone).start()
     fresh.wait_for_workers(2)
     assert taskd(["pause", "--for", "2h", "--stop", *here]) == 0
-    assert "1 task ends here and will run elsewhere." in capsys.readouterr().out
+    assert "1 task stops here and will run elsewhere." in capsys.readouterr().out
     assert eventually(lambda: outcomes_when_running()[1:]) == [None]
     assert outcomes_when_running() == ["preempted", None]
 

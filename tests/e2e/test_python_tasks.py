@@ -46,7 +46,7 @@ def test_an_old_version_of_a_module_is_never_used(shared: Cluster) -> None:
 
 def test_an_archive_cannot_write_to_another_directory(shared: Cluster) -> None:
     result = run(shared, "1", {"../escaped.py": ""})
-    assert "has a file for another directory: '../escaped.py'" in result["error"]["message"]
+    assert "contains a path outside its root: '../escaped.py'" in result["error"]["message"]
 
 
 def test_only_the_process_of_the_task_reads_pickles(shared: Cluster, tmp_path: Path) -> None:

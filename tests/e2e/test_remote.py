@@ -233,7 +233,7 @@ def _names_no_leader(client: Client) -> bool:
     [
         ("s/fingerprint = \"..../fingerprint = \"0000/", NoDaemon, "does not match the fingerprint"),
         ("/fingerprint/d", NoDaemon, "is not trusted"),
-        ("s/127.0.0.1:[0-9]*/127.0.0.1:1/", NoDaemon, "no daemon answers at https://127.0.0.1:1 "),
+        ("s/127.0.0.1:[0-9]*/127.0.0.1:1/", NoDaemon, "no daemon is responding at https://127.0.0.1:1 "),
         ("s/https/http/", ConfigError, "url is not of the form"),
         ("/token/d", ConfigError, "has no token"),
         ("s/^url/uri/", ConfigError, "has no url"),

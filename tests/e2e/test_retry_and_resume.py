@@ -171,7 +171,7 @@ def test_resume_always_has_a_private_directory(here: Path) -> None:
     with Client(resume=True) as client:
         task = client.submit_command('test "$PWD" = "$TASKD_TASK_DIR"')
         task.result()
-        with pytest.raises(ApiError, match="leave out `cwd` or `resume`"):
+        with pytest.raises(ApiError, match="omit `cwd` or `resume`"):
             client.submit_command(["true"], cwd=str(here))
 
 

@@ -54,7 +54,7 @@ def test_followed_output_returns_to_the_adopted_attempt(
             finally:
                 logs.kill()
         warnings = capfd.readouterr().err
-        assert "attempt 2 has replaced attempt 1" in warnings
+        assert "attempt 2 replaced attempt 1" in warnings
         assert "attempt 1 has survived" in warnings
         assert output.read_text() == "start 1\nstart 2\nend 1\n"
         assert taskd(f"logs --attempt 1 {task}") == "start 1\nend 1\n"

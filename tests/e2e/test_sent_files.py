@@ -240,7 +240,7 @@ def test_patterns_that_were_typed_at_the_submission_are_remembered(
 
 
 def test_files_of_a_directory_that_is_not_the_task_s_own_are_refused_before_the_work(shared: Cluster) -> None:
-    with Client(shared.head.socket) as client, pytest.raises(TaskdError, match="leave out `cwd` or `fetch`"):
+    with Client(shared.head.socket) as client, pytest.raises(TaskdError, match="omit `cwd` or `fetch`"):
         client.submit_command("touch out.txt", cwd="/tmp", fetch=["out.txt"])
 
 
@@ -345,11 +345,11 @@ def test_results_go_to_another_folder_in_one_command(
         ("submit --fetch a --to b", "--to needs --wait"),
         ("run -n --to b", "--to is for the files of --fetch"),
         ("run -n --fetch a --to sim.sh/b", "is not a directory that you can write to"),
-        ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "{rate} is not known"),
-        ("submit --wait --dry-run --each m=a,/b -e A={m} --fetch a --to {m}", "'/b' cannot be a part of --to"),
-        ("run -n --fetch ../a", "is not below the directory of the task"),
-        ("run -n --fetch {a,../b}", "is not below the directory of the task"),
-        ("run -n --fetch {a,/b}", "is not below the directory of the task"),
+        ("submit --wait --each lr=1,2 -e A={lr} --fetch a --to {rate}", "unknown placeholder {rate}"),
+        ("submit --wait --dry-run --each m=a,/b -e A={m} --fetch a --to {m}", "'/b' cannot be used in --to"),
+        ("run -n --fetch ../a", "is not inside the task's directory"),
+        ("run -n --fetch {a,../b}", "is not inside the task's directory"),
+        ("run -n --fetch {a,/b}", "is not inside the task's directory"),
     ],
 )
 def test_a_folder_that_cannot_get_results_is_refused_before_the_work(

@@ -187,5 +187,5 @@ def test_a_worker_that_cannot_join_names_the_cause(fresh: Cluster) -> None:
         except (FileNotFoundError, ConnectionRefusedError):  # The socket exists a moment before it listens.
             return ""
 
-    eventually(lambda: f"{closed} does not answer" in why() and "cluster key" in why())
+    eventually(lambda: f"{closed} is not responding" in why() and "cluster key" in why())
     assert head.is_ready()

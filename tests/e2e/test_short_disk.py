@@ -142,7 +142,7 @@ def test_caches_go_first_and_then_the_results_of_the_owner_who_has_most(tmp_path
 
         lab.leave_free(threshold - 15 * MIB)
         eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
-        with pytest.raises(ApiError, match="when its disk needs the room"):
+        with pytest.raises(ApiError, match="when it is low on disk space"):
             large.leftover_files()
 
         lab.leave_free(threshold - 5 * MIB)  # Deleting the rest would not help.
@@ -240,7 +240,7 @@ def test_a_task_waits_for_the_room_of_a_result_that_still_travels(tmp_path: Path
         with lab.stuck_delivery():
             client = lab.bob if user == "bob" else lab.ana
             task = client.submit_command("head -c 60M /dev/zero >$TMPDIR/f && echo $TASKD_ATTEMPT", retries=0)
-            eventually(lambda: "waits for room" in lab.view(task.id), 30)
+            eventually(lambda: "waits for disk space" in lab.view(task.id), 30)
         task.result(60)
         assert int(task.output()) == attempts
 
@@ -252,7 +252,7 @@ def test_a_known_need_waits_for_a_delivery_only_while_the_room_is_lacking(tmp_pa
         kept.result()
         with lab.stuck_delivery():
             task = lab.ana.submit_command("true", send=["sent"])
-            eventually(lambda: "waits for room" in lab.view(task.id), 30)
+            eventually(lambda: "waits for disk space" in lab.view(task.id), 30)
             (lab.disk / "other").unlink()
             task.result(20)
         assert list(kept.leftover_files()) == ["model"]
@@ -316,7 +316,7 @@ def test_an_upload_is_refused_only_if_kept_directories_cannot_make_its_room(tmp_
 
         os.truncate("sent", 48 * MIB)
         client.submit_command("true", send=["sent"], delay=3600)
-        with pytest.raises(ApiError, match="when its disk needs the room"):
+        with pytest.raises(ApiError, match="when it is low on disk space"):
             kept.leftover_files()
 
 
@@ -345,7 +345,7 @@ def test_a_waiting_retry_protects_a_directory_whose_copy_is_gone(
             newest.cancel()
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
         client.submit_command("head -c 20M /dev/urandom >out; fallocate -l 15M newer").result(60)
-        eventually(lambda: "their room was needed" in taskd(f"show {newest.id}").stdout, 30)
+        eventually(lambda: "their space was needed" in taskd(f"show {newest.id}").stdout, 30)
 
         retry = training.retry()
         run("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
@@ -373,6 +373,6 @@ def test_old_results_of_the_same_node_go_after_caches(tmp_path: Path, monkeypatc
         assert list(node.home.glob("worker/*/data-*/"))
         run_until_room_is_made()
         assert not list(node.home.glob("worker/*/data-*/"))
-        assert "stored until the room is needed" in taskd(f"show {old.id}").stdout
+        assert "stored until the space is needed" in taskd(f"show {old.id}").stdout
         run_until_room_is_made()
-        assert "their room was needed" in taskd(f"show {old.id}").stdout
+        assert "their space was needed" in taskd(f"show {old.id}").stdout

@@ -324,7 +324,7 @@ def test_a_job_finds_the_name_of_its_node_that_options_take(user: SlurmUser):
         ("-p short-A100,long", "no GPU"),
         ("-p gpu --gpus=1", "would be accepted"),
         ("-p data100", "would be accepted"),
-        ("--exclusive=user", "write --exclusive for the whole machine"),
+        ("--exclusive=user", "pass --exclusive for the whole machine"),
     ],
 )
 def test_a_job_that_would_not_get_what_it_names_is_told(user: SlurmUser, options: str, words: str):

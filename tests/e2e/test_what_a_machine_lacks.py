@@ -69,7 +69,7 @@ def test_a_slurm_job_waits_until_its_directory_is_mounted(fresh: Cluster, tmp_pa
         env = environment_at(fresh.head)
         return subprocess.run(command, cwd=project, env=env, input="", capture_output=True, text=True, check=True)
 
-    assert "ran in a private directory" in run("taskd", "run", "-n", "--", "true").stderr
+    assert "ran in a scratch directory" in run("taskd", "run", "-n", "--", "true").stderr
     submitted = run("sbatch", "--parsable", "job.sh")
     assert submitted.stderr == ""
     assert_in_status(fresh.head, f"it was submitted in {project}, which is not available")

@@ -55,4 +55,4 @@ def test_after_a_power_cut_each_attempt_finds_one_instant(tmp_path: Path, monkey
             cut_s = time.time()
             of_workers.strike(lab)
             wait_until_writing(cut_s, earlier=1)
-            assert all("from the copy" in task.info().attempts[-1].origin for task in tasks)
+            assert all("from the snapshot" in task.info().attempts[-1].origin for task in tasks)

@@ -120,7 +120,7 @@ def test_long_and_strange_names_arrive_and_tar_can_read_them(tmp_path, here, her
 def test_a_link_that_may_lead_out_is_not_sent(tmp_path, target):
     (tmp_path / "sim").mkdir()
     (tmp_path / "sim/link").symlink_to(target)
-    with pytest.raises(InvalidRequest, match="sim/link' is a link that leads out"):
+    with pytest.raises(InvalidRequest, match="sim/link' is a symlink that points outside"):
         name_of(tmp_path / "sim")
 
 

@@ -133,7 +133,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
-        with pytest.raises(DiskFull, match="make room"):
+        with pytest.raises(DiskFull, match="free up space"):
             add(store, content(1))
     assert list((tmp_path / "files").iterdir()) == []
     add(store, content(1, 18))  # All the room is free again.

@@ -98,7 +98,7 @@ def test_a_leader_with_a_new_disk_fetches_everything_and_reports_it_until_then(m
     head, standby = make(1, "scheduler"), make(2, "scheduler")
     (standby.files / NAME).write_bytes(CONTENT)
     head.tell(head, standby)
-    head.wait_for_report("the leader still has to fetch 1 archive with files of tasks from n2")
+    head.wait_for_report("the leader still has to fetch 1 archive of task files from n2")
     head.wait_for_report("")
     assert head.has(CONTENT)
 
@@ -108,7 +108,7 @@ def test_a_copy_that_fails_is_counted_and_reported(make: Make) -> None:
     for node in (head, standby):
         node.tell(head, head, standby)
     assert head.ask("PUT", NAME, CONTENT, **TASK) == head.ask("POST", NAME) == (200, b'{"copies": 1}')
-    head.wait_for_report("n2 lacks 1 archive")
+    head.wait_for_report("n2 is missing 1 archive")
 
 
 @pytest.mark.parametrize(("files_max", "status"), [(1 << 20, 413), (5 << 20, 507)])

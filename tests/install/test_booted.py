@@ -395,7 +395,7 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
     assert machine.run("dpkg-query --show taskd-cluster").split() == ["taskd-cluster", NEWER]
     assert not set(before) & {shown(machine, unit, "MainPID") for unit in UNITS}
     assert shown(machine, "taskd-tasks", "MainPID") == supervisor
-    assert f"version {VERSION} still runs tasks" in machine.run("taskd doctor --json; true")
+    assert f"version {VERSION} is still running tasks" in machine.run("taskd doctor --json; true")
     assert machine.run("taskd run -- echo more") == "more", "an old supervisor serves a new worker"
 
     machine.run("touch /srv/go")

@@ -124,7 +124,7 @@ STATES = {
     "version mismatch": GpuState(lambda it: it.smi.before(said.MISMATCH), "", "library version mismatch.*restart"),
     "off the bus": GpuState(lambda it: it.smi.before(said.ONE_OFF_THE_BUS), "", "device handle.*restart"),
     "needs a reset": GpuState(lambda it: it.smi.gpus(said.RTX, said.NEEDS_RESET), "", "requires reset.*gpu-reset"),
-    "hanging nvidia-smi": GpuState(lambda it: it.smi.before("sleep 600"), "0,1", "does not answer within 10 s"),
+    "hanging nvidia-smi": GpuState(lambda it: it.smi.before("sleep 600"), "0,1", "did not respond within 10 s"),
     "desktop": GpuState(open_desktop, "0,1", "healthy"),
     "foreign training": GpuState(lambda it: it.smi.processes((0, 1, 9000, "python")), "1", "GPU 0: in use outside"),
     "no device file": GpuState(

@@ -91,5 +91,5 @@ def test_a_large_input_arrives_while_the_machine_answers(answer: Answer) -> None
 @pytest.mark.parametrize("script", ["exec sleep 600", "exec sleep 600 <&- >&- 2>&-"])
 def test_a_silent_machine_is_given_up(answer: Answer, script: str) -> None:
     answer(script)
-    with pytest.raises(MachineFailed, match="has not ended"):
+    with pytest.raises(MachineFailed, match="did not finish"):
         MachineShell("ws9").run("true", timeout_s=0.1)

@@ -118,7 +118,7 @@ def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Pat
     ]
     assert tree(image) == {**installed, "etc/taskd/taskd.toml": mine}
 
-    assert any("still" in line or "installed or runs too" in line for line in taskd(
+    assert any("still" in line or "also installed or running" in line for line in taskd(
         "uninstall", "--role", "worker", "--purge", "--root", str(image), code=1
     ))  # fmt: skip
     taskd("uninstall", "--role", "worker", "--root", str(image))
@@ -194,7 +194,7 @@ def test_a_running_service_that_is_not_enabled_is_not_purged(
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     said = taskd("uninstall", "--role", "worker", "--purge", "--dry-run", code=1 if is_kept else 0)
-    assert any("taskd@scheduler.service is installed or runs too" in line for line in said) is is_kept
+    assert any("taskd@scheduler.service is also installed or running" in line for line in said) is is_kept
 
 
 @needs_root
@@ -239,7 +239,7 @@ def test_the_state_of_another_cluster_is_refused_before_anything_changes(image: 
 
 def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
     (said,) = taskd("install", "--role", "worker", "--dry-run", "--root", str(image), "--program", "taskd", code=1)
-    assert "give the full path" in said
+    assert "specify an absolute path" in said
 
 
 @needs_root

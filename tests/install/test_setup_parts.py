@@ -85,7 +85,7 @@ def test_a_machine_that_cannot_run_a_copy_gets_a_bundle_or_is_refused() -> None:
     assert program.bundle_for(replace(here, glibc="2.28"), sys.executable) == here.architecture
     assert program.bundle_for(replace(here, architecture=other), sys.executable) == other
     for facts, why in [
-        (replace(here, architecture="aarch64/32"), "its processor is aarch64/32"),
+        (replace(here, architecture="aarch64/32"), "its architecture is aarch64/32"),
         (replace(here, glibc="2.9"), "not glibc 2.28 or newer"),
         (replace(here, glibc=""), "not glibc 2.28 or newer"),
     ]:

@@ -146,7 +146,7 @@ def test_it_survives_a_restart_of_the_database_and_of_taskd(database: Server, ta
     running = forward()
     running.wait_for("forwarding tasks")
     database.stop()
-    running.wait_for("the database does not answer")
+    running.wait_for("the database is not responding")
     database.start()
     (one,) = submit(database, ADD)
     taskd.head.wait([one])
@@ -196,13 +196,13 @@ def test_errors_say_what_to_do(database: Server) -> None:
 
 
 def test_status_shows_reasons(database: Server) -> None:
-    assert said(database.url(), "--status", code=0) == "no tasks are waiting, and none were refused\n"
+    assert said(database.url(), "--status", code=0) == "no tasks are waiting, and none were rejected\n"
     submit(database, ADD, ADD, ADD)
     database.psql(
         "UPDATE taskd_outbox.tasks SET refused = 'no' WHERE id = (SELECT max(id::text)::uuid FROM taskd_outbox.tasks)"
     )
     waiting, refused = said(database.url(), "--status", code=0).splitlines()
     assert waiting.startswith("2 tasks waiting")
-    assert refused.startswith("1 task refused: no")
+    assert refused.startswith("1 task rejected: no")
     lines = said(database.url(), "--status", "--json", code=0).splitlines()
     assert [json.loads(line)["count"] for line in lines] == [2, 1]

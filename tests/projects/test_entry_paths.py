@@ -45,7 +45,7 @@ def test_a_file_that_is_also_named_without_a_placeholder_goes_to_all_entries(tmp
     (tmp_path / "a").touch()
     inputs = gathered(tmp_path, ["a"], Archives(), send=["a", "{}"])
     assert ([member.name for member in inputs.sent.files], inputs.entries.files) == (["a"], [])
-    with pytest.raises(InvalidRequest, match="in --data and in --send"):
+    with pytest.raises(InvalidRequest, match="in both --data and --send"):
         gathered(tmp_path, ["a"], Archives(), data=["a"])
 
 

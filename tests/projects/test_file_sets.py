@@ -160,7 +160,7 @@ def test_naming_a_link_is_advised_exactly_if_that_helps(root: Path, link: str, s
     (root / link).symlink_to(__file__)
     with pytest.raises(InvalidRequest) as refusal:
         sent(send=[send], project=project)
-    if "name it" in refusal.value.message:
+    if "pass it to" in refusal.value.message:
         assert link in sent(send=[send, link], project=project)
     else:
         with pytest.raises(InvalidRequest):
@@ -196,11 +196,11 @@ def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, mon
     ("options", "message"),
     [
         ({"data": ["."]}, "not the task's own directory"),
-        ({"data": ["a"], "send": ["a"]}, "a is in --data and in --send"),
+        ({"data": ["a"], "send": ["a"]}, "a is in both --data and --send"),
         ({"data": ["a/./x", "b/./x"]}, "two paths in --data have the name 'x'"),
-        ({"data": ["a"], "send": ["a/x"]}, "a/x is in --data and in --send"),
-        ({"send": "a"}, "give a list of paths"),
-        ({"project": "a"}, "give true or false"),
+        ({"data": ["a"], "send": ["a/x"]}, "a/x is in both --data and --send"),
+        ({"send": "a"}, "expected a list of paths"),
+        ({"project": "a"}, "expected true or false"),
     ],
 )
 def test_options_that_cannot_work_are_refused(root: Path, options: dict[str, Any], message: str) -> None:
@@ -304,7 +304,7 @@ def test_git_has_a_time_limit(root: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr("taskd.client.files.ignore_rules.GIT_S_MAX", 0.5)
     git("init", "-q")
     os.mkfifo(".gitignore")
-    with pytest.raises(InvalidRequest, match="git has not answered"):
+    with pytest.raises(InvalidRequest, match="git did not respond"):
         sent(send=["."])
 
 

@@ -35,7 +35,7 @@ CASES = {
         "echo advised >>requirements.txt; imports advised",
     ),
     "uv run with options": Case(
-        LISTED + "run uv run -q python -c 'import advised'", "leave out `uv run`", "imports advised"
+        LISTED + "run uv run -q python -c 'import advised'", "omit `uv run`", "imports advised"
     ),
     "the home as a project": Case(
         "rmdir .git; mkdir own; HOME=$PWD run true",
@@ -45,7 +45,7 @@ CASES = {
     "a workspace without a lock": Case(
         'mkdir a; echo "$PYPROJECT" >a/pyproject.toml; echo \'tool.uv.workspace.members = ["a"]\' >pyproject.toml; '
         "run true",
-        "type `(.*)`",
+        "run `(.*)`",
         "ADVICE && run true",
     ),
     "another target of uv": Case(
@@ -70,7 +70,7 @@ CASES = {
         """ADVICE=c imports 'importlib.metadata as m; assert m.version("advised") == "1.0"'""",
     ),
     "variables of uv": Case(
-        "echo A=7 >e; UV_ENV_FILE=e run true", r"variables with (\S+)", "run ADVICE $(<e) printenv A"
+        "echo A=7 >e; UV_ENV_FILE=e run true", r"to the task with (\S+)", "run ADVICE $(<e) printenv A"
     ),
     "a path file": Case(
         "mkdir src; touch src/own.py; uv venv; echo $PWD/src >$(echo .venv/lib/*/site-packages)/own.pth; imports own",
@@ -99,7 +99,7 @@ CASES = {
     ),
     "an index of pip for a pyproject.toml": Case(
         ONLY_PIP + """sed 's/= .]/= ["advised"]/' <<<"$PYPROJECT" >pyproject.toml; run true""",
-        r"name it in (\S+) of",
+        r"add it to (\S+) of",
         ONLY_PIP + r"""printf 'ADVICE\nurl = "%s"' $OTHER_INDEX >>pyproject.toml; """
         "sed -i s/advised/elsewhere/ pyproject.toml; imports elsewhere",
     ),
@@ -120,7 +120,7 @@ CASES = {
     ),
     "a Python that no worker has": Case(
         """sed 's/3.9/3.99/; s/= .]/= ["advised"]/' <<<"$PYPROJECT" >pyproject.toml; run true""",
-        r"The workers have (?:Python )?([\d.]+).* change what the project asks",
+        r"The workers have (?:Python )?([\d.]+).* change what the project requires",
         "sed -i s/3.99/ADVICE/ pyproject.toml; imports advised",
     ),
     "hashes that are missing": Case(

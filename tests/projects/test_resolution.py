@@ -262,7 +262,7 @@ def test_a_wheelhouse_has_to_be_complete_for_linux(root: Path, is_locked: bool) 
         lock()
     needs = ("Requires-Dist: leaf", "Requires-Dist: windows ; sys_platform == 'win32'")
     fill(root / "wheelhouse", dict([wheel("tree", "1.0", *needs)]))
-    with pytest.raises(InvalidRequest, match=r"(?s)wheelhouse lacks packages for Python 3.11.*leaf"):
+    with pytest.raises(InvalidRequest, match=r"(?s)wheelhouse is missing packages for Python 3.11.*leaf"):
         environment()
     fill(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
     assert pins(environment()) == ["leaf==2.0", "tree==1.0"]
@@ -272,7 +272,7 @@ def test_a_wheelhouse_has_to_have_what_builds_the_project(root: Path) -> None:
     build = "[build-system]\nrequires = ['builder']\nbuild-backend = 'builder'"
     fill(root, {"pyproject.toml": pyproject("own", "leaf", more=build)})
     fill(root / "wheelhouse", dict([wheel("leaf", "2.0")]))
-    with pytest.raises(InvalidRequest, match=r"wheelhouse lacks what builds the project \(builder\)"):
+    with pytest.raises(InvalidRequest, match=r"wheelhouse is missing the project's build tools \(builder\)"):
         environment()
     fill(root / "wheelhouse", dict([wheel("builder", "1.0")]))
     assert pins(environment()) == ["leaf==2.0"]
@@ -280,7 +280,7 @@ def test_a_wheelhouse_has_to_have_what_builds_the_project(root: Path) -> None:
 
 def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
     fill(root, {"pyproject.toml": "tool.uv.workspace.members = ['a']", "a/pyproject.toml": pyproject("a", "leaf")})
-    with pytest.raises(InvalidRequest, match="type `uv lock`"):
+    with pytest.raises(InvalidRequest, match="run `uv lock`"):
         environment()
     lock()
     assert pins(environment()) == ["leaf==2.0"]
@@ -289,8 +289,8 @@ def test_a_workspace_without_a_project_needs_a_lock_file(root: Path) -> None:
 @pytest.mark.parametrize(
     ("files", "variables", "note"),
     [
-        ({"environment.yml": "dependencies: [r]"}, {}, "environment.yml is not read. For its packages, first type"),
-        ({"Pipfile": ""}, {}, "Pipfile is not read: type `pipenv shell` first"),
+        ({"environment.yml": "dependencies: [r]"}, {}, "environment.yml is not read. For its packages, first run"),
+        ({"Pipfile": ""}, {}, "Pipfile is not read: run `pipenv shell` first"),
         (
             {"../settings/pip/pip.conf": "[global]\nindex-url = https://ann:secret@pypi.example.org/simple"},
             {"PIP_CONFIG_FILE": ""},

@@ -62,7 +62,7 @@ def test_a_refusal_is_accepted_before_hello() -> None:
         (hello(version=PROTOCOL_VERSION + 1) + encode(Goodbye("refused")), "upgrade taskd here"),
         (hello(version=PROTOCOL_VERSION - 1) + encode(Goodbye("refused")), "upgrade taskd there"),
         (hello(cluster="other"), "cluster 'other'"),
-        (hello(node_id=3), "says it is node 3, and its certificate says 2"),
+        (hello(node_id=3), "claims to be node 3, but its certificate is for node 2"),
         (hello(roles=("scheduler",)), "certificate"),
         (hello(roles=("scheduler", "worker")), "certificate"),
         (hello(store_id=WE.store_id, boot=WE.boot), "this node itself"),
@@ -78,7 +78,7 @@ def test_unacceptable_peers_are_refused(greeting: bytes, complaint: str) -> None
 
 def test_another_node_with_our_id_may_not_come_in() -> None:
     made = session(certified_id=WE.node_id)
-    with pytest.raises(Refused, match="has our node id 1 and another store"):
+    with pytest.raises(Refused, match="has our node id 1 but a different store"):
         made.receive(hello(node_id=WE.node_id), 0.0)
 
 

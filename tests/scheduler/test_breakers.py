@@ -323,7 +323,7 @@ def test_retry_after_delays_only_its_own_call() -> None:
     lab.run(FIRST_PAUSE_S + 1)
     assert lab.have_succeeded(others)
     lab.run(95.0)
-    assert lab.why(delayed).text == "attempt 1 was answered with 503, which uses no retry; it will be tried again"
+    assert lab.why(delayed).text == "attempt 1 got a 503 response, which uses no retry; it will be tried again"
     lab.run(5.0)
     assert lab.have_succeeded([delayed])
 

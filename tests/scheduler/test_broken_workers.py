@@ -40,7 +40,7 @@ def test_a_retry_waits_for_another_worker_and_says_so() -> None:
     lab.run(AVOID_S / 2)
     why = lab.why(task)
     assert why.reason == "FailedThere"
-    assert why.text == "it waits for another worker: node12 has room, but the task has failed there"
+    assert why.text == "it waits for another worker: node12 has capacity, but the task has failed there"
     assert not any(fit.fits for fit in why.fits)
     assert stalled_tasks(lab.leader, lab.utc) == []
     lab.end(other)
@@ -55,7 +55,9 @@ def test_a_retry_that_waits_does_not_hold_up_later_tasks() -> None:
 
 def test_a_retry_that_was_sent_in_advance_says_why_it_leaves_a_slot_free() -> None:
     lab, task, _ = retry_that_waits(prefetch_max=1)
-    assert lab.why(task).text == "it waits at node11 for a free slot; node12 has room, but the task has failed there"
+    assert (
+        lab.why(task).text == "it waits at node11 for a free slot; node12 has capacity, but the task has failed there"
+    )
 
 
 @pytest.mark.parametrize("prefetch_max", [0, 1])

@@ -27,7 +27,7 @@ def test_a_task_starts_when_all_its_dependencies_have_succeeded(world: World) ->
     world.end(first)
     assert world.state(last) is TaskState.WAITING
     assert (
-        f"it waits for the end of {second.hex()[-8:]}"
+        f"it waits for {second.hex()[-8:]} to finish"
         in explain(world.scheduler, world.scheduler.task_cache.tasks[last]).text
     )
     world.end(second)

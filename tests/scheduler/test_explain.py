@@ -277,7 +277,7 @@ def test_about_to_be_handed_out(world: World) -> None:
     node.handle(ev.Submitted(99, tasks), world.now)
     assert why(world, tasks[0].id).reason == "Starting"
     assert why(world, tasks[1].id).reason == "Priority"
-    assert fit(world, tasks[0].id) == WorkerFit(11, "node11", True, True, "has room")
+    assert fit(world, tasks[0].id) == WorkerFit(11, "node11", True, True, "has capacity")
 
 
 def test_explain_changes_no_state(world: World) -> None:
@@ -316,7 +316,7 @@ def test_a_queue_that_is_paused_or_full(world: World) -> None:
     first, second = world.submit(2, queue="ci")
     assert (why(world, second).reason, why(world, second).text) == (
         "QueueFull",
-        "its queue ci runs at most 1 at once, and that limit is reached",
+        "its queue ci runs at most 1 at a time, and that limit is reached",
     )
     world.set_queue("ci", b'{"paused": true}')
     world.end(first)

@@ -71,7 +71,7 @@ def test_a_sweep_learns_from_a_running_entry(has_new_leader: bool) -> None:
         lab.run(5.0)
     lab.end_round()
     assert len(lab.running(11)) == 2
-    assert lab.why(entries[-1]).text == "tasks of this sweep need about 7.6 GiB; node11 has room for 2"
+    assert lab.why(entries[-1]).text == "tasks of this sweep need about 7.6 GiB; node11 has capacity for 2"
     assert lab.where(*lab.submit(owner="ann")) == [11]
 
 

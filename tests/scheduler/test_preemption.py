@@ -56,7 +56,7 @@ def test_a_waiting_task_is_told_when_others_can_give_way(gpus: int) -> None:
     lab.train("ann", gpus)
     lab.run(200.0)
     (bobs,) = lab.train("bob", files=None)
-    assert ("may give way, in 7 min at the earliest" in lab.why(bobs).text) == (gpus > 1)
+    assert ("may be preempted in 7 min at the earliest" in lab.why(bobs).text) == (gpus > 1)
 
 
 def test_by_default_nothing_gives_way_and_the_setting_is_named() -> None:
@@ -94,7 +94,7 @@ def test_one_task_gives_way_after_a_minute_and_keeps_its_place() -> None:
     lab.end_stopped()
     assert lab.where(bobs) == [WORKER]
     (attempt,) = lab.record(victim).attempts
-    assert (attempt.outcome, attempt.reason) == (Outcome.PREEMPTED, "it gave way to a task of bob")
+    assert (attempt.outcome, attempt.reason) == (Outcome.PREEMPTED, "it was preempted by a task owned by bob")
     lab.end(bobs, took_s=5.0)
     assert victim in lab.running(WORKER)
 

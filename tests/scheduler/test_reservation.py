@@ -357,7 +357,7 @@ def test_a_worker_that_does_not_start_its_task_is_found() -> None:
     lab = Lab(1)
     lab.links.remove((1, 11))
     (task,) = lab.submit()
-    assert lab.why(task).text == "it was sent to node11, which has room for it and has not started it yet"
+    assert lab.why(task).text == "it was sent to node11, which has capacity for it and has not started it yet"
     assert stalled_tasks(lab.leader, lab.utc + STALLED_S - 1) == []
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
     assert (stalled.task, stalled.worker, stalled.symptom) == (task, "node11", "not_begun")

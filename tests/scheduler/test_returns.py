@@ -292,7 +292,7 @@ def test_a_task_waits_for_the_busy_worker_that_may_have_its_program() -> None:
     (other,) = lab.submit()
     (task,) = lab.submit()
     lab.run(1000.0)
-    assert lab.why(task).text == "it waits for another worker: node12 has room, but lacks its program"
+    assert lab.why(task).text == "it waits for another worker: node12 has capacity, but is missing its program"
     lab.end(other)
     lab.run(1.0)
     assert lab.running(11) == [task]

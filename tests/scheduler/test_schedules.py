@@ -137,7 +137,7 @@ def test_a_full_cluster_is_asked_again_and_an_invalid_run_is_left_out(world: Wor
     world.refuses_runs = "full"
     world.run(135.0)
     assert [run.at_utc for run in world.runs] == [world.runs[0].at_utc] * 4
-    assert stuck(world) == ["its run is due, but its tasks are not accepted at the moment"]
+    assert stuck(world) == ["a run is due, but its tasks are not being accepted"]
     world.refuses_runs = ""
     world.run(10.0)
     assert (len(moments(world)), stuck(world)) == (1, [])
@@ -180,4 +180,4 @@ def test_a_schedule_is_stuck_if_taskd_has_paused_it_but_not_if_a_user_has(world:
     schedule(world, every_s=10, paused=True)
     assert stuck(world) == []
     schedule(world, every_s=10, paused=True, paused_because="ana has left")
-    assert stuck(world) == ["it was paused, because ana has left"]
+    assert stuck(world) == ["it was paused because ana has left"]

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 EPOCH_JUMP_MAX = 1 << 20
 REFUSAL_FRESH_S = 3.0  # An answer of another version must count for at least this long.
 AWAY = "its worker is gone"  # why a leader gives an attempt up
-MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
+MISTAKEN = ("its worker stopped", "its worker no longer has it", "its worker restarted")  # and what is wrong if it runs
 _NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE)
 HARMLESS = {
     "obstacle",

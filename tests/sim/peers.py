@@ -135,10 +135,10 @@ class Peers:
         if old is not None and old.peer is not None:
             is_alive = old.heard_ago_s() < 2 * HEARTBEAT_S
             if old.peer.store_id != node.store_id and is_alive:
-                end.goodbye(f"node id {node.node_id} is taken")
+                end.goodbye(f"node ID {node.node_id} is taken")
                 return
             if old.peer.boot == node.boot and is_alive:
-                end.goodbye("there is already a connection")
+                end.goodbye("already connected")
                 return
             old.close("replaced by a newer connection")
         self.open[node.node_id] = end

@@ -43,7 +43,7 @@ async def test_answers_reach_their_requests_however_they_are_split(ends):
 
 async def test_an_unencodable_request_does_not_shift_later_answers(ends):
     channel, theirs = ends
-    with pytest.raises(StoreError, match="cannot be made"):
+    with pytest.raises(StoreError, match="cannot encode"):
         await channel.ask(wire.ScanIds("\ud800", b"", 1))
     (waiting,) = await asked(channel)
     theirs.send(wire.frame(wire.Counts({}, b"")))

@@ -276,7 +276,7 @@ def test_a_database_without_its_id_is_refused(path: Path):
     connection = apsw.Connection(os.fspath(path))
     connection.execute("DELETE FROM meta")
     connection.close()
-    with pytest.raises(StoreError, match="no store id"):
+    with pytest.raises(StoreError, match="no store ID"):
         SQLiteStore(path)
 
 
@@ -535,7 +535,7 @@ async def test_a_process_that_hangs_is_lost_without_any_request(path: Path, whic
         os.kill(store._process.pid if which == "writer" else searcher_of(store), signal.SIGSTOP)
         watching = asyncio.create_task(store.watch_for_hangs())
         await until(lambda: bool(lost))
-        assert "does not answer" in lost[0]
+        assert "was not responding" in lost[0]
         with pytest.raises(StoreError):
             await store.commit(commit([task_row(2)]))
         watching.cancel()

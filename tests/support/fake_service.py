@@ -422,7 +422,7 @@ class FakeService:
     async def drain(self, node_id: int, reason: str | None) -> None:
         view = self.nodes_by_id[node_id]
         if "worker" not in view.roles:
-            raise NotFound(f"no worker has the node id {node_id}")
+            raise NotFound(f"no worker has node ID {node_id}")
         self.change_node(node_id, state="up" if reason is None else "drained", drain_reason=reason or "")
 
     async def reload(self) -> Reloaded:

@@ -49,15 +49,15 @@ def test_a_key_file_round_trips(tmp_path: Path, keys: Keys) -> None:
     ("text", "complaint"),
     [
         ("", "not a cluster key"),
-        (f"{NEW.text}\n{OLD.text}", "nothing else"),
-        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text}\n{OLD.text}", "nothing else"),
-        (f"{NEW.text}\nprevious until 2026-01-01", "nothing else"),
-        (f"{NEW.text}\nprevious until whenever {OLD.text}", "cannot be read"),
-        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text[:-2]}", "is cut off"),
+        (f"{NEW.text}\n{OLD.text}", "may only be followed by"),
+        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text}\n{OLD.text}", "may only be followed by"),
+        (f"{NEW.text}\nprevious until 2026-01-01", "may only be followed by"),
+        (f"{NEW.text}\nprevious until whenever {OLD.text}", "invalid expiry time"),
+        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text[:-2]}", "is truncated"),
         (f"{NEW.text}\nprevious until 2026-01-01 {OLD.worker_key.text}", "same kind"),
         (f"{NEW.text}\nreplaces {OLD.text}", "fingerprints of earlier keys"),
         (f"{NEW.text}\nreplaces " + " ".join(["0" * 16] * 9), "at most 8 fingerprints"),
-        (f"{NEW.text}\nreplaces {'0' * 16}\nprevious until 2026-01-01 {OLD.text}", "nothing else"),
+        (f"{NEW.text}\nreplaces {'0' * 16}\nprevious until 2026-01-01 {OLD.text}", "may only be followed by"),
     ],
 )
 def test_an_invalid_key_file_is_refused(text: str, complaint: str) -> None:

@@ -351,7 +351,7 @@ async def test_a_second_connection_of_the_same_start_is_turned_away(peers: Peers
     context = hand.mesh.ring.current.client
     second = await Stranger.tls(head, context)
     second.say(encode(msg.Hello(msg.PROTOCOL_VERSION, "home", hand.info)))
-    assert goodbyes(await second.end()) == ["there is already a connection"]
+    assert goodbyes(await second.end()) == ["already connected"]
     assert head.peers == {2}
     assert head.downs() == []
     second.close()
@@ -383,8 +383,8 @@ async def test_two_nodes_with_one_id_are_told_apart(peers: Peers) -> None:
     await head.until_peers(2)
     other = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await other.until(other.downs)
-    assert "node id 2 is taken by node2" in other.downs()[0].reason
-    assert ("error", "two nodes have the same id") in [(level, text) for level, text, _ in head.lines]
+    assert "node ID 2 is taken by node2" in other.downs()[0].reason
+    assert ("error", "two nodes have the same ID") in [(level, text) for level, text, _ in head.lines]
     assert head.downs() == []
     assert [up.node for up in head.ups()] == [hand.info]
 
@@ -407,7 +407,7 @@ async def test_a_peer_that_reads_too_slowly_is_given_up(peers: Peers, monkeypatc
         head.mesh.send(66, msg.ResponsePart(number, bytes(1 << 20), False))
         await asyncio.sleep(0)
     await head.until(head.downs)
-    assert head.downs() == [PeerDown(66, "reads slower than we send", False)]
+    assert head.downs() == [PeerDown(66, "is reading too slowly", False)]
     await asyncio.wait_for(head.mesh.drained(66), WAIT_S)
     odd.close()
 
@@ -539,7 +539,7 @@ async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: 
     connection.data_received(injected)  # In the same turn of the loop, before TLS has begun.
     await securing
     assert connection.ended.done()
-    assert hand.refusals() == ["does not wait for its turn, as a real node would"]
+    assert hand.refusals() == ["sent unexpected data before the TLS handshake"]
     assert hand.events == head.events == []
 
 

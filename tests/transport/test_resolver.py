@@ -52,7 +52,7 @@ async def test_a_slow_look_up_is_named_is_not_repeated_and_leads_to_the_schedule
     errors = hand.mesh.dial_errors
     await until(lambda: errors.sentences(time.monotonic()))
     assert errors.sentences(time.monotonic()) == [
-        f"{address} cannot be resolved (no name server has answered within 0.05 s)"
+        f"{address} cannot be resolved (no name server responded within 0.05 s)"
     ]
     with pytest.raises(resolver.NotResolved):
         await hand.mesh._dialer._resolver.addresses(NAME)

@@ -77,7 +77,7 @@ def test_the_worker_key_does_not_hold_the_secret() -> None:
     ],
 )
 def test_an_invalid_key_is_refused_without_being_printed(text: str) -> None:
-    with pytest.raises(ConfigError, match="is cut off" if "-key-v1:" in text else "not a cluster key") as caught:
+    with pytest.raises(ConfigError, match="is truncated" if "-key-v1:" in text else "not a cluster key") as caught:
         parse_key(text)
     secret = text.partition(":")[2]
     assert not secret or secret not in caught.value.message
@@ -184,7 +184,7 @@ def test_of_first_schedulers_at_the_same_moment_one_makes_the_key(tmp_path: Path
 
 @pytest.mark.parametrize("node", [SCHEDULER, BOTH], ids=["scheduler", "both"])
 def test_a_worker_key_makes_no_scheduler(node: NodeInfo) -> None:
-    with pytest.raises(ConfigError, match="needs the scheduler key"):
+    with pytest.raises(ConfigError, match="needs the cluster's scheduler key"):
         Credentials(KEY.worker_key, node)
 
 
@@ -206,13 +206,13 @@ def test_a_certificate_says_id_and_roles(roles: tuple[str, ...]) -> None:
         ("taskd://{fingerprint}/scheduler/2", "poses as a scheduler"),
         ("taskd://{fingerprint}/worker,scheduler/2", "poses as a scheduler"),
         ("taskd://{fingerprint}/worker,worker/2", "poses as a scheduler"),
-        ("taskd://{fingerprint}/king/2", "roles that do not exist"),
-        ("taskd://{fingerprint}//2", "roles that do not exist"),
+        ("taskd://{fingerprint}/king/2", "unknown roles"),
+        ("taskd://{fingerprint}//2", "unknown roles"),
         ("taskd://0123456789abcdef/worker/2", "another cluster"),
         ("https://{fingerprint}/worker/2", "another cluster"),
-        ("taskd://{fingerprint}/worker/two", "names no node"),
-        ("taskd://{fingerprint}/worker", "names no node"),
-        ("taskd://{fingerprint}/worker/2/3", "names no node"),
+        ("taskd://{fingerprint}/worker/two", "does not identify a node"),
+        ("taskd://{fingerprint}/worker", "does not identify a node"),
+        ("taskd://{fingerprint}/worker/2/3", "does not identify a node"),
     ],
 )
 def test_certificates_forged_with_a_worker_key_are_refused(uri: str, complaint: str) -> None:
@@ -254,19 +254,19 @@ WORKER_URI = x509.UniformResourceIdentifier(f"taskd://{KEY.fingerprint}/worker/2
     ids=["nothing", "no URI", "two", "garbage", "an odd kind of name"],
 )
 def test_odd_certificates_are_refused_and_break_nothing(extensions: list[x509.ExtensionType]) -> None:
-    with pytest.raises(Refused, match="names no node"):
+    with pytest.raises(Refused, match="does not identify a node"):
         Credentials(KEY, SCHEDULER).identify(forged(extensions))
 
 
 @pytest.mark.parametrize("key", [SchedulerKey(bytes(32)), WorkerKey(bytes(32), KEY.worker_key.scheduler_certificate)])
 def test_a_key_of_zeros_is_refused(key: Key) -> None:
     """A disk image or a broken generator left it: everybody can guess it."""
-    with pytest.raises(ConfigError, match="only of zeros"):
+    with pytest.raises(ConfigError, match="all zeros"):
         parse_key(key.text)
 
 
 def test_no_certificate_and_garbage_are_refused() -> None:
     with pytest.raises(Refused, match="no certificate"):
         Credentials(KEY, SCHEDULER).identify(None)
-    with pytest.raises(Refused, match="names no node"):
+    with pytest.raises(Refused, match="does not identify a node"):
         Credentials(KEY, SCHEDULER).identify(b"garbage")

@@ -118,7 +118,7 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
                 elif row.state in FINAL:
                     yield row
                 else:
-                    raise Conflict(f"task {id_text(row.id)} has not ended")
+                    raise Conflict(f"task {id_text(row.id)} has not finished")
     # A sweep counts as failed if any of its tasks failed, so `--state failed` must not delete the others' results.
     states = FINAL.intersection(find_states(selection.states, "states") or FINAL)
     if not states:

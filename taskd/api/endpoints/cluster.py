@@ -40,9 +40,9 @@ METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 LEADER_CHANGED = "leader.changed"
 EXECUTOR_ID = re.compile("[0-9a-f]{32}")
 
-OWN = Flag("own", "Return this node's own view, without asking the leader")
-KIND = Words("kind", "Kinds of events, or their prefixes: task, task.failed, node, leader, problem")
-TASK = Words("task", "Events of these tasks only")
+OWN = Flag("own", "Return this node's local view without querying the leader")
+KIND = Words("kind", "Event kinds or their prefixes: task, task.failed, node, leader, problem")
+TASK = Words("task", "Only events for these tasks")
 
 _read_view = msgspec.json.Decoder(ClusterView).decode
 _drain_request = msgspec.json.Decoder(DrainRequest)
@@ -122,7 +122,7 @@ def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], b
     """Like `_find_nodes`, but for exactly one node. Raises NotFound, Ambiguous."""
     found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
-        raise Ambiguous(f"several nodes are called {text}; give one of their ids: {_ids_text(found)}", field="id")
+        raise Ambiguous(f"several nodes are named {text}; specify one of their IDs: {_ids_text(found)}", field="id")
     return found[0]
 
 
@@ -166,7 +166,7 @@ async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
     own = service.node.status()
     if own.leader is None or own.by_leader:
         return own
-    text = f"the leader, {own.leader_name}, does not answer"
+    text = f"the leader, {own.leader_name}, is not responding"
     silent = ProblemView(NO_LEADER, None, "", service.node.now_utc(), text, "see the logs of both daemons")
     return own.with_problems([silent, *own.problems])
 
@@ -224,7 +224,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and respond once the new handlers accept calls."""
     reloaded = await service.node.reload()
-    return answer(reloaded, did="asked for a reload, which had errors" if reloaded.errors else "reloaded the daemon")
+    return answer(reloaded, did="requested a reload, which had errors" if reloaded.errors else "reloaded the daemon")
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:
@@ -261,7 +261,7 @@ async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest
 async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
     """Stop an Executor's processes. It is not an error if it has none."""
     if not EXECUTOR_ID.fullmatch(request.argument):
-        raise NotFound("the id of an Executor has 32 hexadecimal digits", field="id")
+        raise NotFound("an Executor ID has 32 hexadecimal digits", field="id")
     await service.tasks.end_executor(request.argument)
     return ApiResponse(body=b"{}")
 

@@ -38,7 +38,7 @@ POINTS_MIN = 10
 WORKER_S_MAX = 10.0
 
 POINTS = WholeNumber(
-    "points", "Thin longer curves to about this many points", POINTS_MIN, CURVE_POINTS_MAX, CURVE_POINTS_MAX
+    "points", "Downsample longer curves to about this many points", POINTS_MIN, CURVE_POINTS_MAX, CURVE_POINTS_MAX
 )
 
 _decode_series = msgspec.msgpack.Decoder(StreamSeries).decode

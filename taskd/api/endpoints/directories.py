@@ -47,7 +47,7 @@ async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
     patterns = decode(_pack_request, request.body).patterns
     for pattern in expand_braces(patterns):
         if pattern.startswith("/"):
-            raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="patterns")
+            raise InvalidRequest(f"{pattern!r} is not inside the task's directory", field="patterns")
     stream = secrets.token_hex(16)
     _, found = await _query_directory(row, request, service, patterns, stream)
     named_stream = stream if found.is_streamed else None
@@ -63,7 +63,7 @@ async def locate(request: ApiRequest, service: Service) -> ApiResponse:
     """Which of these tasks still have their directory."""
     ids = await find_ids(decode(_directories_request, request.body).ids, request, service)
     if len(ids) > LOCATED_MAX:
-        raise TooLarge(f"one request takes at most {LOCATED_MAX} tasks", field="ids")
+        raise TooLarge(f"a request may contain at most {LOCATED_MAX} tasks", field="ids")
     rows = await service.tasks.rows(ids)
     last_places = {}
     workers_by_directory = {}  # only for tasks whose files the caller may read
@@ -99,7 +99,7 @@ async def _query_directory(
     place = places[-1]
     # A user who may no longer run tasks on the worker may not read files there either.
     if service.cluster.would_refuse(place.attempt.worker, place.spec):
-        raise Forbidden("the worker of the task no longer acts for this user and origin: ask its administrator")
+        raise Forbidden("the task's worker no longer serves this user and origin: contact its administrator")
     files = place.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""
     query = FileQuery(place.directory, start, tuple(files.data), patterns, stream, files.fetch)

@@ -37,14 +37,14 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     row = await find_own_command(request, service)
     plain = await _as_plain_task(request, service)
     if row.state not in FINAL:
-        raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
+        raise Conflict(f"the task has not finished: it is {TaskState(row.state).word}")
     if not (places := places_of(row)):
-        raise Conflict("the task ended before it reached a worker")
+        raise Conflict("the task finished before it reached a worker")
     place = places[-1]
     fence = await _fence_of_kept_directory(place, service)
     worker = next((node for node in service.cluster.nodes() if node.node_id == place.attempt.worker), None)
     if worker is None:
-        raise WorkerUnreachable("the worker of the task is not connected")
+        raise WorkerUnreachable("the task's worker is not connected")
     check_allows_exec(worker)
     original = place.spec.exec_of.task if place.spec.exec_of is not None else row.id
     # Data and packages are evicted first, and a full disk has no space to restore them.

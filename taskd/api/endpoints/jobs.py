@@ -161,5 +161,5 @@ async def _running_attempts(
 def _whole_id(text: str) -> bytes:
     task_id = parse_id(text)
     if task_id is None:
-        raise InvalidRequest(f"{text!r} is not the full id of a job", field="attempts")
+        raise InvalidRequest(f"{text!r} is not a full job ID", field="attempts")
     return task_id

@@ -52,11 +52,11 @@ STREAM = Choice("stream", "Which stream; `both` returns JSON lines", ("stdout", 
 AS_LINES = Flag(
     "lines", "Return JSON lines for a single stream too. They report missing bytes separately from the data"
 )
-FOLLOW = Flag("follow", "Continue until the task has ended, including retries; wait for it to start")
+FOLLOW = Flag("follow", "Continue until the task finishes, including retries; wait for it to start")
 OFFSET = WholeNumber(
     "offset", "Bytes to skip; a negative number counts from the end of the output so far", -1 << 62, 1 << 62, 0
 )
-ATTEMPT = WholeNumber("attempt", "Number of the attempt. Default: the newest", 1, 1 << 31)
+ATTEMPT = WholeNumber("attempt", "Attempt number. Default: the latest", 1, 1 << 31)
 
 
 class _WantedOutput(Struct, frozen=True):
@@ -81,7 +81,7 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     number = ATTEMPT.read(query)
     if stream == "both" and offset > 0:
         raise InvalidRequest(
-            "an offset counts the bytes of one stream: give `stream=stdout` or `stderr`", field="offset"
+            "an offset counts the bytes of one stream: pass `stream=stdout` or `stderr`", field="offset"
         )
     row = await find_row(request, service)
     check_visible(row)
@@ -110,7 +110,7 @@ async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
     """Yield output as raw bytes, with a notice wherever a part is missing."""
     async with aclosing(parts):
         async for part in parts:
-            notice = b"[taskd: %d bytes are missing here: the worker has not kept them]\n" % part.missing
+            notice = b"[taskd: %d bytes are missing here: the worker did not keep them]\n" % part.missing
             yield notice + part.data if part.missing else part.data
 
 
@@ -308,7 +308,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
             if state.is_final:
                 return
             if not was_watched:
-                raise Stopping("this daemon is stopping", advice="ask again")
+                raise Stopping("this daemon is stopping", advice="try again")
             if attempt is not None and not has_sent_all:
                 reader = _WorkerReader(wanted, attempt, cursor.offset, service)
                 # If the worker does not respond, it will soon reconnect or be declared lost. A later read of the row

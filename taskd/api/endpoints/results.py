@@ -23,10 +23,10 @@ from taskd.schema.tasks import TaskResult
 
 SELECTED_RANGES_MAX = 100
 
-NUMBERS = Words("numbers", f"Only these entries: up to {SELECTED_RANGES_MAX} numbers or ranges, such as 1-50,72")
-WITH_ARRAY = Flag("with_array", "Begin with a line for the array itself")
-WITHOUT_METRICS = Flag("without_metrics", "Leave out the numbers from the output, and where running tasks are")
-PREFER = Words("prefer", "For each number, prefer the newest entry in these states, such as `succeeded`")
+NUMBERS = Words("numbers", f"Only these array tasks: up to {SELECTED_RANGES_MAX} indexes or ranges, such as 1-50,72")
+WITH_ARRAY = Flag("with_array", "Start with a line for the array itself")
+WITHOUT_METRICS = Flag("without_metrics", "Omit the metrics parsed from the output, and the workers of running tasks")
+PREFER = Words("prefer", "For each index, prefer the newest task in these states, such as `succeeded`")
 
 
 class SelectedEntries(NamedTuple):
@@ -63,12 +63,12 @@ async def find_selection(request: ApiRequest, service: Service) -> SelectedEntri
     row = await find_row(request, service)
     if not is_array(row.id):
         if NUMBERS.read(request.query):
-            raise InvalidRequest("this task is not an array, so it has no entries to select", field=NUMBERS.name)
+            raise InvalidRequest("this task is not an array, so it has no tasks to select", field=NUMBERS.name)
         return row
     sweep = await Sweeps(service).of(row.id)
     if not sweep.has_all_arrays:
         rest = f"{short_id(row.id)}.0-{NUMBER_MAX}"
-        raise NotFound(f"a part of this sweep was deleted, or is on a scheduler that is offline. The rest is {rest}")
+        raise NotFound(f"part of this sweep was deleted or is on a scheduler that is offline. The rest is {rest}")
     return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
 
 
@@ -80,7 +80,7 @@ def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
     """Parse the `numbers` parameter into sorted, inclusive ranges (default: all indexes). Raises InvalidRequest."""
     ranges = sorted(read_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
     if len(ranges) > SELECTED_RANGES_MAX or any(last >= first for (_, last), (first, _) in pairwise(ranges)):
-        raise InvalidRequest(f"give at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
+        raise InvalidRequest(f"specify at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
     return ranges or [(0, NUMBER_MAX)]
 
 

@@ -49,7 +49,7 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     async with _user_lock(request, service):
         row = await find_own_row(request, service)
         if row.state not in FINAL and not is_array(row.id):
-            raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
+            raise Conflict(f"the task has not finished: it is {TaskState(row.state).word}")
         return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
@@ -97,7 +97,7 @@ async def _find_retryable(
                 cursor = found[-1].id
                 break
     if cursor is not None and any(decode_spec(row.spec).after for row in found):
-        raise TooLarge("some of these tasks wait for others, and there are too many to retry together: select fewer")
+        raise TooLarge("some of these tasks depend on others, and there are too many to retry together: select fewer")
     return found, cursor
 
 

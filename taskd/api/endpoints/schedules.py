@@ -34,7 +34,7 @@ from taskd.schema.tasks import Accepted, Submission
 from taskd.util.formats.cron import check_steps, find_next, find_zone, next_after
 from taskd.util.formats.values import duration_s
 
-OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
+OWNER = TextLine("owner", "The schedule's owner (administrators only)", 255)
 
 _NAME = re.compile(r"\w[\w.@-]{0,62}")
 _request = msgspec.json.Decoder(ScheduleRequest)
@@ -88,7 +88,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_run_utc(row, before, service))
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
-        raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
+        raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: move the rest into a file")
     await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find_schedule(request, service), service), did=f"set the schedule {name} of {owner}")
 
@@ -124,7 +124,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
         which = f"{row.name} --owner {row.owner}"
         raise Conflict(
             f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {which}`, "
-            f"then type: taskd schedule resume {which}"
+            f"then run: taskd schedule resume {which}"
         )
     at_utc = int.from_bytes(request.first_id[:6]) / 1000
     run = ScheduledRun(row.owner, row.name, row.commit_id, at_utc, is_due=False)
@@ -185,14 +185,16 @@ async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRe
     """
     every_s = round(parsed(duration_s, asked.every, "every") if isinstance(asked.every, str) else asked.every)
     if bool(asked.cron) == bool(every_s):
-        raise InvalidRequest("give either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron")
+        raise InvalidRequest(
+            "specify either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron"
+        )
     parsed(find_zone, asked.zone, "zone")
     if asked.cron:
         parsed(lambda cron: find_next(cron, asked.zone, service.node.now_utc()), asked.cron, "cron")
         parsed(check_steps, asked.cron, "cron")
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
-        raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
+        raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted atomically")
     submission = _submit_request(body, owner, request.origin)
     await service.tasks.protect_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
@@ -343,7 +345,7 @@ async def _why_access_ended(access: Access | None, service: Service) -> str:
     node = service.cluster.node_name(access.node_id)
     if access.token:
         return f"the token of {access.user} on {node} was revoked or has expired"
-    return f"the user {access.user} may not use taskd on {node} any more"
+    return f"the user {access.user} may no longer use taskd on {node}"
 
 
 async def _pause(row: MetadataRow, reason: str, service: Service) -> None:

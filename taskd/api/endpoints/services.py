@@ -19,8 +19,8 @@ from taskd.util.formats.urls import is_http_url
 DRAIN_WAIT_S = 60.0
 
 OWNER = TextLine("owner", "For administrators: act as this user of [api.restricted_users]", 255)
-URL = TextLine("url", "Affect only the instance with this URL, and not a successor with the same name", URL_CHARS_MAX)
-WAIT = Span("wait", f"Wait up to this time for the open calls; by default {DRAIN_WAIT_S:.0f} s", WAIT_S_MAX)
+URL = TextLine("url", "Affect only the instance with this URL, not a successor with the same name", URL_CHARS_MAX)
+WAIT = Span("wait", f"How long to wait for in-flight calls; default {DRAIN_WAIT_S:.0f} s", WAIT_S_MAX)
 
 _service_request = msgspec.json.Decoder(ServiceRequest)
 

@@ -19,7 +19,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     """Have the task's shim connect to a new stream, and respond with the stream's secret name."""
     row = await find_own_command(request, service)
     if request.caller.is_remote or request.caller.token:  # A standby relays only the token's ID.
-        raise Forbidden("a task cannot be entered over HTTPS: log in to a machine of the cluster, for example with ssh")
+        raise Forbidden("a task cannot be entered over HTTPS: log in to a cluster machine, for example with ssh")
     attempt = decode_record(row.record).open_attempt
     if attempt is None:
         raise Conflict(f"the task is not running: its state is {TaskState(row.state).word}")
@@ -29,7 +29,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     stream = secrets.token_hex(16)
     if worker is None or FILES_LABEL not in worker.labels or not await service.tasks.enter(attempt.key(row.id), stream):
         raise Unavailable(
-            "the worker of the task is not connected, or cannot reach the leader's port for files",
+            "the task's worker is not connected, or cannot reach the leader's file port",
             details={"node": service.cluster.node_name(attempt.worker)},
         )
     return answer(NewStream(stream, worker.name), did=f"entered task {id_text(row.id)} on {worker.name}")
@@ -38,4 +38,4 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
 def check_allows_exec(worker: NodeView) -> None:
     """Raise Forbidden if this worker's settings do not allow entering its tasks."""
     if worker.labels.get(EXEC_LABEL) == EXEC_OFF:
-        raise Forbidden(f"{worker.name} does not let anybody enter its tasks: see [worker] allow_exec")
+        raise Forbidden(f"{worker.name} does not allow entering its tasks: see [worker] allow_exec")

@@ -70,26 +70,28 @@ TICK_S = 0.5
 KEY_CHARS_MAX = 255
 SHORT_BYTES = 4 << 10  # A task list up to this size does not wait for memory in `TimeSlicer.list_memory`.
 
-WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
+WAIT = Span("wait", "Wait up to this long for all tasks to finish, and return the results", WAIT_S_MAX)
 STREAM = Flag("stream", "Return JSON lines: what was accepted, then each result as it arrives")
-KEY = TextLine("idempotency_key", "The same as the header Idempotency-Key", KEY_CHARS_MAX)
+KEY = TextLine("idempotency_key", "Same as the Idempotency-Key header", KEY_CHARS_MAX)
 
 STATE = Words("state", "States, or `unfinished`, or `finished`")
-QUEUE = Words("queue", "Names of queues")
-TYPE = Words("type", "Types of tasks")
+QUEUE = Words("queue", "Queue names")
+TYPE = Words("type", "Task types")
 LABEL = Words("label", "Labels that must all match, each as key=value")
-OWNER = Words("owner", "Users; `me` stands for the caller, and `all` for everybody")
-NAME = Words("name", "Names of tasks")
-IN = TextLine("in", "A sweep: lists its current entries, which are left out otherwise", 255)
+OWNER = Words("owner", "Users; `me` is the caller, and `all` is every user")
+NAME = Words("name", "Task names")
+IN = TextLine("in", "A sweep: lists its current tasks, which are otherwise omitted", 255)
 ARRAYS = Flag("arrays", "List only arrays")
-WITH_STORED = Flag("with_stored", "For owners and administrators: also say which files the store still has")
-ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
+WITH_STORED = Flag("with_stored", "For owners and administrators: also report which files the store still has")
+ENDED_WITHIN = Span("ended_within", "Omit tasks that finished longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
-LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_TASKS_MAX, 100)
+LIMIT = WholeNumber("limit", "Tasks per page", 1, PAGE_TASKS_MAX, 100)
 SEARCH_TIME = Span(
-    "search_time", "Answer after this time with what was found, and a cursor to continue the search", SEARCH_S_MAX
+    "search_time", "Respond after this time with the matches so far, and a cursor to continue the search", SEARCH_S_MAX
 )
-TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `search_time` {TICK_S}", 32)
+TICK = TextLine(
+    "tick", f"`at` of the latest summary. Identical requests share one response, with `search_time` {TICK_S}", 32
+)
 
 CANCELLABLE = tuple(state for state in TaskState if not state.is_final)
 
@@ -172,7 +174,7 @@ def some_tasks(ids: list[str]) -> str:
 async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     """Validate a submission and return the tasks that it would create, without accepting it."""
     if len(split_list(request.body)) > PLAN_MAX:
-        raise TooLarge(f"a plan takes at most {PLAN_MAX} tasks")
+        raise TooLarge(f"a plan may contain at most {PLAN_MAX} tasks")
     tasks = await new_tasks(request, service, lambda place: bytes(16))
     count = sum(count_of(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
@@ -272,7 +274,7 @@ async def _list_view(row: TaskRow, sweeps: Sweeps, service: Service) -> TaskView
 def _label(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not name:
-        raise InvalidRequest(f"{text!r} is not a label: write key=value", field=LABEL.name)
+        raise InvalidRequest(f"{text!r} is not a label: use key=value", field=LABEL.name)
     return name, value
 
 
@@ -344,7 +346,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
         row = await _read_again(row, service)  # The task has finished, perhaps just now.
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)
-        text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
+        text = f"it has finished: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
         why = Explanation(id_text(row.id), result.state, "Ended", text, position=None, until=None, nodes=[])
     elif why.state != TaskState.RUNNING.word or is_array(row.id):
         caller = request.caller
@@ -385,7 +387,7 @@ async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     if not cancelled:
         state = TaskState((await _read_again(row, service)).state)
         if state is not TaskState.CANCELLED:
-            raise Conflict(f"the task has already ended: {state.word.replace('_', ' ')}")
+            raise Conflict(f"the task has already finished: {state.word.replace('_', ' ')}")
     return await _answer_cancelled(service, cancelled)
 
 
@@ -396,7 +398,7 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     cursor = None
     selection = decode(_selection, request.body)
     if selection.ended_within is not None:
-        raise InvalidRequest("a task that has ended cannot be cancelled", field="ended_within")
+        raise InvalidRequest("a task that has finished cannot be cancelled", field="ended_within")
     # `notify` tasks are cancelled only if they are selected explicitly. Otherwise `--state waiting` would cancel the
     # notification about a running task.
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)
@@ -440,7 +442,7 @@ async def _with_unwritten(selection: Selection, request: ApiRequest, service: Se
         return replace(selection, ids=(id_text(sweep.newest.id),), within="", cursor="")
     raise Conflict(
         f"{to_come:,} tasks of this sweep are not queued yet, and would still run. "
-        f"Name them by numbers or values, or cancel the whole sweep: taskd cancel {short_id(sweep.id)}"
+        f"Select them by index or value, or cancel the whole sweep: taskd cancel {short_id(sweep.id)}"
     )
 
 

@@ -16,8 +16,10 @@ from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
 from taskd.util.formats.natural_order import natural_key
 from taskd.util.formats.values import format_duration, format_instant, past_instant_utc
 
-SINCE = TextLine("since", "The start: a duration before now such as 30d, or ISO 8601 with a zone. Default: 7d", 64)
-UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)
+SINCE = TextLine(
+    "since", "Start of the period: a duration before now such as 30d, or ISO 8601 with a time zone. Default: 7d", 64
+)
+UNTIL = TextLine("until", "End of the period, in the same format. Default: now", 64)
 BY = Choice("by", "How to group the rows", get_args(GroupBy), "user")
 
 SINCE_DEFAULT = "7d"
@@ -84,8 +86,8 @@ class _UsageTotals:
             warnings.append(f"Only the tasks of {query.owner} are counted. Administrators see those of all users.")
         if self._total.estimated_attempts:
             warnings.append(
-                f"{self._total.estimated_attempts:,} of the attempts ran on machines whose size is not known now. "
-                "They count with one reserved CPU, unless they asked for more."
+                f"{self._total.estimated_attempts:,} of the attempts ran on machines whose size is no longer known. "
+                "They count as one reserved CPU, unless they requested more."
             )
         total = _row("total", self._total)
         owner = query.owner or None
@@ -100,13 +102,13 @@ class _UsageTotals:
         complete_since_utc = max(since_utc, kept_since_utc, first_end_utc)
         if kept_since_utc > since_utc:
             return complete_since_utc, (
-                f"Short tasks and calls are kept for only {format_duration(age_max_s)}, so tasks that ended before "
+                f"Short tasks and calls are kept for only {format_duration(age_max_s)}, so tasks that finished before "
                 f"{format_instant(kept_since_utc)} may be missing. To keep them longer, raise finished_age_max in the "
                 "section [scheduler]."
             )
         if first_end_utc > since_utc:
             return complete_since_utc, (
-                f"No task that ended before {format_instant(first_end_utc)} is kept. "
+                f"No task that finished before {format_instant(first_end_utc)} is kept. "
                 "If there were earlier tasks, they were deleted and are missing here."
             )
         return complete_since_utc, ""

@@ -41,7 +41,7 @@ RESULTS_AT_ONCE = 256
 PART_BYTES_MAX = 1 << 20  # Total report size per chunk. A chunk stays in memory until the client reads it.
 
 WAIT_PATH = "/v1/tasks/wait"
-WAIT = Span("wait", "Wait up to this time for the task to end, and return its state", WAIT_S_MAX)
+WAIT = Span("wait", "Wait up to this long for the task to finish, and return its state", WAIT_S_MAX)
 
 _wait_request = msgspec.json.Decoder(WaitRequest)
 
@@ -142,7 +142,7 @@ async def waited(
                 changes[change.id] = change
                 size += change.report_bytes
             if size > RESULTS_BYTES_MAX:
-                raise TooLarge("the results together are too large for one answer: ask for them as a stream")
+                raise TooLarge("the results are too large for one response: request them as a stream")
         if not watch.open and len(changes) < len(ids):
             raise Stopping()
     await asyncio.sleep(0)  # One pass over 100,000 IDs takes about 10 ms.
@@ -191,7 +191,7 @@ async def lines(
                     yield line
                 held_up_due_at = clock() + (COUNT_S if progress.held_up else HELD_UP_S)
         if missing and not watch.open:
-            yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
+            yield error_line(Stopping(advice="request the remaining tasks again"))
 
 
 class _ProgressLines:

@@ -191,9 +191,9 @@ class RetryBuilder:
             return ""
         wait_command = f"taskd wait {short_id(sweep.id)}"
         if picked is None and any(part.was_cancelled for part in sweep.unfinished):
-            return f"the sweep is still stopping its tasks, and a retry would leave those out. First: {wait_command}"
+            return f"the sweep is still stopping its tasks, and a retry would skip those. First: {wait_command}"
         if not sweep.has_all_arrays:
-            return "a part of this sweep was deleted, or is on a scheduler that is offline: submit it again"
+            return "part of this sweep was deleted or is on a scheduler that is offline: submit it again"
         why_nothing = _all_succeeded(sweep)
         # Each task keeps the options and files of its own last run, so one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
@@ -203,7 +203,7 @@ class RetryBuilder:
             if added and any(has_number(array, number) for array in added):
                 continue
             if state not in FINAL:
-                why_nothing = f"the remaining tasks have not ended yet; to wait for them: {wait_command}"
+                why_nothing = f"the remaining tasks have not finished yet; to wait for them: {wait_command}"
             elif state != SUCCEEDED or (picked and are_named):
                 part = sweep.part_with(number)
                 if part not in ranges_by_part:
@@ -304,11 +304,11 @@ class RetryBuilder:
             self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
             if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
                 text = f"one retry cannot carry over the saved states of {len(inherited):,} tasks"
-                raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-1000")
+                raise TooLarge(f"{text}: retry some by index first, such as ID.1-1000")
         states = (state for spec in self.new.values() for state in inherited_states(spec))
         if self._options.previous_snapshot and self.new and not any(state.fallback for state in states):
             raise Conflict(
-                "there is no previous snapshot: that needs --resume, and a snapshot from before the program ended",
+                "there is no previous snapshot: that needs --resume, and a snapshot from before the program exited",
                 field="previous_snapshot",
             )
 
@@ -324,7 +324,8 @@ class RetryBuilder:
         for worker in {state.only_on for state in states if state.is_repaired}:
             if cluster.is_excluded(worker, spec):
                 raise Conflict(
-                    f"the changes of `taskd exec` are only on {cluster.node_name(worker)}, where this retry cannot "
+                    f"the changes made with `taskd exec` are only on {cluster.node_name(worker)}, "
+                    "where this retry cannot "
                     "run. Retry without the new options first. Once the task runs, cancel it, and retry with them"
                 )
 
@@ -373,7 +374,7 @@ class RetryBuilder:
         for task_id, state in usable.items():
             if state.only_on and self._is_less_trusted_than(origins[task_id]):
                 raise Forbidden(
-                    "the newest state of the task is only in its directory, which a retry from here may not enter: "
+                    "the task's newest state is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
                 )
         return usable
@@ -516,9 +517,9 @@ def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
     count = sum(map(len, retries))
     if count > RANGES_MAX:
         text = f"the tasks that did not succeed form {count:,} separate ranges, more than {RANGES_MAX:,}"
-        raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
+        raise TooLarge(f"{text}: retry some by index first, such as ID.1-10000")
     if len(sweep.parts) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
-        text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} ranges of numbers in all"
+        text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} index ranges in total"
         raise TooLarge(f"{text}: submit these tasks as a new sweep")
 
 
@@ -539,5 +540,6 @@ def _all_succeeded(sweep: Sweep) -> str:
     last = min(last, first + IDS_MAX - 1)
     example = f"taskd retry {short_id(sweep.id)}.{first}-{last}"
     return (
-        f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, name their numbers, as in: {example}"
+        f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, specify their indexes, as in: "
+        f"{example}"
     )

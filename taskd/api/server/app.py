@@ -158,7 +158,7 @@ class ApiServer:
         except TimeoutError:
             if scope in self._streams:
                 raise ConnectionResetError("the daemon is stopping") from None
-            return _closing_error(Unavailable("this daemon is stopping", advice="ask again"), request)
+            return _closing_error(Unavailable("this daemon is stopping", advice="try again"), request)
         except TaskdError as error:
             self._service.failures.failed(self._unread_kind, error)
             # The rest of the body may still arrive, so the start of the next request cannot be found.
@@ -270,7 +270,7 @@ async def _send_stream(
     except TimeoutError:
         if request.transport is not None:
             request.transport.abort()  # A normal close would wait until the client has read the buffered data.
-        raise ConnectionResetError("the client has stopped reading") from None
+        raise ConnectionResetError("the client stopped reading") from None
     except TaskdError as error:
         _log.info("stream interrupted: path=%s reason=%s", request.path, error.message)
         raise ConnectionResetError(error.message) from None

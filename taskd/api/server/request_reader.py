@@ -30,7 +30,9 @@ def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
         try:
             fields = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_FIELDS_MAX)
         except ValueError:
-            raise InvalidRequest(f"the query cannot be read: UTF-8, at most {QUERY_FIELDS_MAX} fields") from None
+            raise InvalidRequest(
+                f"invalid query: it must be UTF-8 and have at most {QUERY_FIELDS_MAX} fields"
+            ) from None
         for name, value in fields:
             query[name] = f"{query[name]},{value}" if name in query else value
     key = request.headers.get("Idempotency-Key")

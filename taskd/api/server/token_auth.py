@@ -50,7 +50,7 @@ class TokenAuthenticator:
                 "too many requests without a valid token", advice="try again later", details={"owner": address}
             )
         if authorization is not None:
-            self._complain(f"a request without a valid token was refused: address={address}")
+            self._complain(f"a request without a valid token was rejected: address={address}")
         raise Unauthorized(why)
 
     async def is_accepted(self, authorization: str | None) -> bool:

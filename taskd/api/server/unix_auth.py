@@ -60,7 +60,7 @@ class UnixAuthenticator:
             return Caller(user, is_admin=True)
         if self._is_open_to_others or await self._users.group_id(self._group) in groups:
             return Caller(user, is_admin=False, may_pause=await self._users.group_id(self._pause_group) in groups)
-        remedy = f"; an administrator can type `{command_to_add([user], self._group)}`" if self._group else ""
+        remedy = f"; an administrator can run `{command_to_add([user], self._group)}`" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
     def may_connect(self, user: str) -> bool:
@@ -82,7 +82,7 @@ def _owner_of(pool_user: str) -> Caller:
     """
     lease = user_pool.Leases().of(pool_user)
     if lease is None:
-        raise Forbidden(f"the user {pool_user} is not lent to any task owner")
+        raise Forbidden(f"the user {pool_user} is not leased to any task owner")
     return Caller(
         lease.owner, is_admin=False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True
     )

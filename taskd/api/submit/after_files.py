@@ -29,7 +29,7 @@ def check_sources(owner: str, earlier: Mapping[bytes, TaskSpec]) -> None:
     arrays = [spec.array for spec in sources.values() if spec.array is not None]
     if len(arrays) > 1:
         text = "the tasks of several sweeps cannot share inputs/NUMBER/"
-        raise InvalidRequest(f"{text}: collect the files of each sweep with a task of its own", field=FIELD)
+        raise InvalidRequest(f"{text}: collect the files of each sweep with a separate task", field=FIELD)
     taken = set[str]()
     for task_id, spec in sources.items():
         if spec.array is not None:

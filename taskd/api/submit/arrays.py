@@ -61,11 +61,11 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     assert asked is not None
     given = [source for source in (asked.numbers, bytes(asked.items), asked.packed) if source]
     if len(given) != 1:
-        raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
+        raise InvalidRequest("specify exactly one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_utc:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
     if len(task.spec_bytes) > ENTRY_BYTES_MAX:
-        raise TooLarge(f"one task of a sweep is limited to {ENTRY_BYTES_MAX} bytes: put the rest into a file")
+        raise TooLarge(f"one task of a sweep is limited to {ENTRY_BYTES_MAX} bytes: move the rest into a file")
     if asked.names:
         spec = _with_parameters(spec, asked)
     else:
@@ -144,7 +144,7 @@ def _shell_variables(spec: TaskSpec, asked: ArrayRequest) -> dict[str, str]:
         )
     for name in variables:
         if _SHELL_VARIABLE.fullmatch(name):
-            raise InvalidRequest(f"the shell needs its own variable {name}: choose another name", field="array.names")
+            raise InvalidRequest(f"the shell reserves the variable {name}: choose another name", field="array.names")
     for name, placeholder in variables.items():
         if name in spec.secrets or spec.env.get(name, placeholder) != placeholder:
             raise InvalidRequest(
@@ -173,7 +173,7 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
 def check_each(task: Submission, check: ParamsCheck | None) -> int:
     """Validate the params of a `many` task, and return the number of calls. Raises InvalidRequest."""
     if task.array is not None:
-        raise InvalidRequest("give either `many` or `array`", field="many")
+        raise InvalidRequest("specify either `many` or `array`", field="many")
     field = "params"
     try:
         parts = decode(_list, task.params)
@@ -224,7 +224,7 @@ def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
         last = int(last_text) if last_text else first
         if first <= last <= NUMBER_MAX:
             return first, last
-    text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the greatest is {NUMBER_MAX}"
+    text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the maximum is {NUMBER_MAX}"
     raise InvalidRequest(text, field=field)
 
 
@@ -246,7 +246,7 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
             raise InvalidRequest(f"each block must have {BLOCK_ITEMS} items; only the last may have fewer", field=field)
         if count == ENTRIES_MAX or size > ITEMS_BYTES_MAX:
             text = f"a sweep has at most {ENTRIES_MAX} items, which may take up to {ITEMS_BYTES_MAX} bytes when packed"
-            raise TooLarge(f"{text}: make several sweeps", field=field)
+            raise TooLarge(f"{text}: split it into several sweeps", field=field)
         for item in map(bytes, items):
             count += 1
             if not is_valid(item) or len(item) > item_bytes_max or b"\\u0000" in item:
@@ -293,7 +293,8 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
         copies = len(item_placeholders(text))
     if count > PLACEHOLDERS_MAX:
         raise TooLarge(
-            f"a task of a sweep can have {PLACEHOLDERS_MAX} placeholders, and this has {count}", field="argv"
+            f"a task of a sweep can have at most {PLACEHOLDERS_MAX} placeholders, but this one has {count}",
+            field="argv",
         )
     return copies
 

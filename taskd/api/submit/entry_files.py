@@ -18,7 +18,7 @@ BYTES_MAX = 4 << 20  # For the paths and archive names, which must fit into one 
 def check_use(task: Submission) -> None:
     """Raise InvalidRequest if this submission cannot have per-task files."""
     if task.per_task_archives and not task.send_each:
-        raise InvalidRequest("say in `send_each` which paths an entry gets", field="per_task_archives")
+        raise InvalidRequest("specify in `send_each` which paths each task gets", field="per_task_archives")
     if task.send_each and (task.type != "command" or task.array is None):
         raise InvalidRequest("only a sweep of commands can send separate files to each task", field="send_each")
 
@@ -27,10 +27,11 @@ def with_archives(array: ArraySpec, archives: EntryArchives) -> ArraySpec:
     """Return the array with these archives. Raises TooLarge."""
     if len(archives) > ENTRY_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         text = f"the files of a sweep's tasks can have {ENTRY_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
-        raise TooLarge(f"{text}: make several sweeps", field="per_task_archives")
+        raise TooLarge(f"{text}: split it into several sweeps", field="per_task_archives")
     if sum(map(len, archives.values())) > ENTRY_PATHS_MAX:
         raise TooLarge(
-            f"the tasks of a sweep can have {ENTRY_PATHS_MAX} paths: make several sweeps", field="per_task_archives"
+            f"the tasks of a sweep can have {ENTRY_PATHS_MAX} paths: split it into several sweeps",
+            field="per_task_archives",
         )
     return replace(array, archives=archives)
 

@@ -75,7 +75,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
         result = _result.decode(response.body)
     files = result.files
     if files is None and result.snapshot is not None:
-        raise NotFound("this task has returned no files: `taskd fetch` reads the copy of its directory", field="id")
+        raise NotFound("this task has returned no files: `taskd fetch` reads the snapshot of its directory", field="id")
     if files is None:
         raise NotFound("this task has not returned any files", field="id")
     if not files.name:
@@ -94,7 +94,7 @@ def implied_by(task: Submission) -> tuple[str, ...]:
         raise InvalidRequest("only a command supports this field", field="input" if task.input else "software")
     if len(task.input) > INPUT_BYTES_MAX:
         text = f"the input is {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
-        raise TooLarge(f"{text}: store it as a file, and name that in `input_file`", field="input")
+        raise TooLarge(f"{text}: store it as a file, and reference it in `input_file`", field="input")
     if task.software and not is_label_key(task.software):
         raise InvalidRequest(f"{task.software!r} cannot be the name of software on a worker", field="software")
     return (SOFTWARE_LABEL + task.software,) if task.software else ()
@@ -103,13 +103,13 @@ def implied_by(task: Submission) -> tuple[str, ...]:
 def directory_of(task: Submission, files: FilesSpec | None) -> str:
     """Validate and return a command's working directory. Raises InvalidRequest."""
     if not (task.cwd.startswith("/") or files is not None):
-        raise InvalidRequest("give an absolute path: it refers to a directory on the worker", field="cwd")
+        raise InvalidRequest("specify an absolute path: it refers to a directory on the worker", field="cwd")
     if task.fetch and task.cwd.startswith("/"):
         text = "only files in the task's own directory can be fetched, and this command would write to another one"
-        raise InvalidRequest(f"{text}: leave out `cwd` or `fetch`", field="cwd")
+        raise InvalidRequest(f"{text}: omit `cwd` or `fetch`", field="cwd")
     if task.resume and task.cwd.startswith("/"):
-        text = "only the task's own directory is copied, and this command would write to another one"
-        raise InvalidRequest(f"{text}: leave out `cwd` or `resume`", field="cwd")
+        text = "only the task's own directory is snapshotted, and this command would write to another one"
+        raise InvalidRequest(f"{text}: omit `cwd` or `resume`", field="cwd")
     if "\0" in task.cwd:
         raise InvalidRequest("a NUL character cannot be part of a path", field="cwd")
     return task.cwd
@@ -127,13 +127,13 @@ def files_of(task: Submission) -> FilesSpec:
         field = next((name for name, value in given.items() if value), "input_file")
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:
-        raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
+        raise InvalidRequest("specify either `input` or `input_file`, not both", field="input_file")
     start = _start_of(task)
     levels_up_max = start.count("/") + 1 if start else 0
     for pattern in expand_braces(task.fetch):
         levels_up, rest = split_parents(pattern)
         if pattern.startswith("/") or levels_up > levels_up_max or ".." in rest.split("/"):
-            where = "inside the project" if task.project is not None else "below the directory of the task"
+            where = "inside the project" if task.project is not None else "inside the task's directory"
             raise InvalidRequest(f"{pattern!r} is not {where}", field="fetch")
     if task.data:
         _check_data_links(task)
@@ -182,10 +182,10 @@ def _check_after_files(task: Submission) -> None:
     if task.type != "command":
         raise InvalidRequest("only commands have files", field="after_files")
     if not task.after:
-        raise InvalidRequest("name the tasks whose files this task needs, with --after ID", field="after_files")
+        raise InvalidRequest("specify the tasks whose files this task needs, with --after ID", field="after_files")
     if task.cwd.startswith("/"):
         text = "the files arrive in the task's own directory, and this command would start in another one"
-        raise InvalidRequest(f"{text}: leave out `cwd`", field="after_files")
+        raise InvalidRequest(f"{text}: omit `cwd`", field="after_files")
     if f"{_start_of(task)}/{after_files.DIRECTORY}".lstrip("/") in task.data:
         raise InvalidRequest(f"the files of earlier tasks arrive in {after_files.DIRECTORY}/: rename it", field="data")
 
@@ -216,7 +216,7 @@ def _checked_project(task: Submission, project: ProjectRequest) -> ProjectSpec:
 def _check_inner_path(path: str, field: str) -> None:
     """Raise InvalidRequest unless the path is empty, or normalized and inside the task's directory."""
     if path and ("\0" in path or not {"", ".", ".."}.isdisjoint(path.split("/"))):
-        raise InvalidRequest(f"{path!r} is not a plain path below the directory of the task", field=field)
+        raise InvalidRequest(f"{path!r} is not a normalized path inside the task's directory", field=field)
 
 
 def constraints_of(files: FilesSpec) -> tuple[str, ...]:

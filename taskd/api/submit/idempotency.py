@@ -75,8 +75,8 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
             spec = part[row.id]
             if row.owner != spec.owner or _content(decode_spec(row.spec)) != _content(spec):
                 raise Conflict(
-                    f"the task {id_text(row.id)} already exists with different content: "
-                    "use a new Idempotency-Key, or a new id, for each new task"
+                    f"task {id_text(row.id)} already exists with different content: "
+                    "use a new Idempotency-Key or a new ID for each new task"
                 )
 
         count += len(await service.time_slicer.each(compare, await service.tasks.rows(list(stored))))

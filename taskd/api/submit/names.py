@@ -52,5 +52,5 @@ def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
 def _own_limit(name: str, owner: str, field: str) -> str:
     """Return the full name of a per-user limit, such as "own/alice/scan". Raises InvalidRequest."""
     if not name or "/" in name:  # A slash would let the name overlap with another owner's limits.
-        raise InvalidRequest(f"a limit of your own looks like {OWN}scan:2, with only one slash", field=field)
+        raise InvalidRequest(f"a per-user limit must look like {OWN}scan:2, with only one slash", field=field)
     return f"{OWN}{owner}/{name}"

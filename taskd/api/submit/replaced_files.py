@@ -29,11 +29,11 @@ def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacem
     found: dict[bytes, FileReplacement] = {}
     for place, replacement in enumerate(replacements):
         if not (replacement.send or replacement.data or replacement.project or replacement.per_task_archives):
-            raise InvalidRequest("give `send`, `data`, `project` or `per_task_archives`", field=f"files[{place}]")
+            raise InvalidRequest("specify `send`, `data`, `project` or `per_task_archives`", field=f"files[{place}]")
         for text in replacement.ids:
             task_id = parse_id(text.lower())
             if task_id is None or task_id in found:
-                raise InvalidRequest(f"{text!r} is not a full id, or is given twice", field=f"files[{place}].ids")
+                raise InvalidRequest(f"{text!r} is not a full task ID, or appears twice", field=f"files[{place}].ids")
             found[task_id] = replacement
     return found
 
@@ -64,7 +64,7 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
     array = spec.array
     if replacement.per_task_archives:
         if array is None:
-            raise InvalidRequest("only an array has files for its entries", field="files")
+            raise InvalidRequest("only an array can have per-task files", field="files")
         array = with_newer_archives(array, replacement.per_task_archives)
     constraints = list(spec.constraints)
     for implied in constraints_of(spec.files):

@@ -182,7 +182,7 @@ class SubmissionValidator:
         except InvalidRequest as error:
             if error.field not in ("command", "cmd"):
                 raise
-            advice = "give the command as a list of words in `argv`, or as one line in `shell`"
+            advice = "pass the command as a list of arguments in `argv`, or as one line in `shell`"
             raise InvalidRequest(error.problem, field=error.field, advice=advice) from None
 
     def _new_task(self, submission: Submission) -> NewTask:
@@ -197,21 +197,21 @@ class SubmissionValidator:
         handler = self._handlers.get(submission.type)
         if handler is None:
             if submission.type == NOTIFY:
-                raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
+                raise InvalidRequest("this task type is reserved: set `notify` in another task instead", field="type")
             handler = self._handlers[submission.type] = service.cluster.handler(submission.type)
         defaults, check_params = handler
         is_handler = submission.type not in _BUILT_IN
         changes_process = submission.env or submission.cwd
         if is_handler and changes_process and not self._is_admin:
             # A variable such as BASH_ENV would run the submitter's code with access to the handlers' secrets.
-            problem = "only administrators may change the variables or the directory of a handler: use a parameter"
+            problem = "only administrators may change a handler's environment or working directory: use a parameter"
             raise InvalidRequest(problem, field="env" if submission.env else "cwd")
         spec = _checked_spec(submission, self._owner, self._origin, now_utc, defaults)
         if submission.after or submission.array is not None:
             self.linked[self._index] = submission, check_params
         if submission.many:
             if not is_handler:
-                raise InvalidRequest("only a handler can be called many times", field="many")
+                raise InvalidRequest("only handler tasks support this field", field="many")
             calls = check_each(submission, check_params)
             if calls > 1 and spec.timeout_s and submission.timeout is _UNSET:  # A handler's timeout is for one call.
                 spec = replace(spec, timeout_s=min(calls * spec.timeout_s, DURATION_S_MAX))
@@ -221,7 +221,7 @@ class SubmissionValidator:
             task_id = parse_own_id(submission.id, now_utc, "id")
             first_index = self.own_ids.setdefault(task_id, self._index)
             if first_index != self._index:
-                raise InvalidRequest(f"the task at [{first_index}] has the same id", field="id")
+                raise InvalidRequest(f"the task at [{first_index}] has the same ID", field="id")
         else:
             task_id = self._id_of(self._index)
         spec_bytes = encode(spec)
@@ -245,7 +245,9 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
             raise InvalidRequest(f"a task of type {kind!r} has no command; use type `command`", field=wrong)
         params = bytes(task.params) or _NO_PARAMS
         if len(params) > PARAMS_BYTES_MAX:
-            raise TooLarge(f"the params take {len(params)} bytes; {PARAMS_BYTES_MAX} are allowed", field="params")
+            raise TooLarge(
+                f"params are too large: {len(params)} bytes (the limit is {PARAMS_BYTES_MAX})", field="params"
+            )
         if kind == "http":
             http = _checked_http_call(task)
             if http.method in _METHODS_WITHOUT_BODY:
@@ -327,7 +329,7 @@ def _checked_spec(task: Submission, owner: str, origin: Role, now_utc: float, de
 
 def _notification(task: Submission) -> Notification:
     if not task.notify:
-        raise InvalidRequest("this needs an address in `notify`", field="notify_on")
+        raise InvalidRequest("this field requires an address in `notify`", field="notify_on")
     try:
         check_form(task.notify)
     except ValueError as error:
@@ -338,7 +340,7 @@ def _notification(task: Submission) -> Notification:
 def _parent(text: str) -> bytes:
     parent = parse_id(text)
     if parent is None:
-        raise InvalidRequest(f"{text!r} is not the full id of a task", field="parent")
+        raise InvalidRequest(f"{text!r} is not a full task ID", field="parent")
     return parent
 
 
@@ -360,13 +362,13 @@ def _check_command(task: Submission) -> None:
     if not argv and not shell:
         raise InvalidRequest("a task needs `argv`, `shell`, `http`, or the `type` of a handler", field="argv")
     if argv and shell:
-        raise InvalidRequest("give either `argv` or `shell`, not both", field="shell")
+        raise InvalidRequest("specify either `argv` or `shell`, not both", field="shell")
     if task.http is not None:
         raise InvalidRequest("only a task of type `http` supports this field", field="http")
     if bytes(task.params):
         raise InvalidRequest("a command takes no params; use `argv` or `env`", field="params")
     if argv and not argv[0]:
-        raise InvalidRequest("the program's name is empty", field="argv[0]")
+        raise InvalidRequest("the program name is empty", field="argv[0]")
     what = "argv" if argv else "shell"
     _check_strings(argv or (shell,), what, ARGUMENTS_BYTES_MAX - _bytes_of_env(task))
 
@@ -378,11 +380,11 @@ def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None
         raise InvalidRequest("a NUL character cannot be passed to a program", field=field)
     size = len(joined.encode())
     if size > bytes_max:
-        raise TooLarge(f"command and environment take more than {ARGUMENTS_BYTES_MAX} bytes", field=field)
+        raise TooLarge(f"the command and environment together exceed {ARGUMENTS_BYTES_MAX} bytes", field=field)
     if size > ARGUMENT_BYTES_MAX:
         longest = max(len(string.encode()) for string in strings)
         if longest > ARGUMENT_BYTES_MAX:
-            raise TooLarge(f"one of the strings is {longest} bytes; {ARGUMENT_BYTES_MAX} are allowed", field=field)
+            raise TooLarge(f"an argument is too long: {longest} bytes (the limit is {ARGUMENT_BYTES_MAX})", field=field)
 
 
 def _bytes_of_env(task: Submission) -> int:
@@ -393,7 +395,7 @@ def _bytes_of_env(task: Submission) -> int:
 def _checked_env(task: Submission) -> dict[str, str]:
     for name, value in task.env.items():
         if not name or "=" in name or "\0" in name:
-            raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
+            raise InvalidRequest(f"{name!r} is not a valid environment variable name", field="env")
         if SET_BY_WORKER.match(name):
             raise InvalidRequest("the worker sets this variable: choose another name", field=f"env.{name}")
         if "\0" in value:
@@ -401,7 +403,7 @@ def _checked_env(task: Submission) -> dict[str, str]:
         if len(name.encode()) + len(value.encode()) + 1 > ARGUMENT_BYTES_MAX:
             raise TooLarge(f"a variable is limited to {ARGUMENT_BYTES_MAX} bytes", field=f"env.{name}")
     if _bytes_of_env(task) > ARGUMENTS_BYTES_MAX:
-        raise TooLarge(f"the environment takes more than {ARGUMENTS_BYTES_MAX} bytes", field="env")
+        raise TooLarge(f"the environment exceeds {ARGUMENTS_BYTES_MAX} bytes", field="env")
     return task.env
 
 
@@ -411,7 +413,7 @@ def _checked_secrets(task: Submission) -> dict[str, str]:
             problem = "is set in `env` too" if variable in task.env else "is not a valid variable name for a secret"
             raise InvalidRequest(f"{variable!r} {problem}", field="secrets")
         if _SECRET.fullmatch(name) is None:
-            problem = "cannot be the name of a secret: letters, digits, dots, hyphens, underscores"
+            problem = "is not a valid secret name: use letters, digits, dots, hyphens and underscores"
             raise InvalidRequest(f"{name!r} {problem}", field=f"secrets.{variable}")
     return task.secrets
 
@@ -419,18 +421,20 @@ def _checked_secrets(task: Submission) -> dict[str, str]:
 def _checked_http_call(task: Submission) -> HttpCall:
     target = task.http
     if target is None:
-        raise InvalidRequest("a task of type `http` must describe its call: give at least the url", field="http")
+        raise InvalidRequest("a task of type `http` requires this field, with at least a `url`", field="http")
     if task.env or task.cwd:
-        raise InvalidRequest("an http task runs no program", field="env" if task.env else "cwd")
+        raise InvalidRequest(
+            "an http task does not run a program, so this field does not apply", field="env" if task.env else "cwd"
+        )
     if not is_http_url(target.url):
-        raise InvalidRequest(f"{without_password(target.url)!r} is not the URL of a service", field="http.url")
+        raise InvalidRequest(f"{without_password(target.url)!r} is not a valid HTTP URL", field="http.url")
     if target.method in _METHODS_WITHOUT_BODY and bytes(task.params):
-        raise InvalidRequest(f"a {target.method} call has no body to carry params", field="params")
+        raise InvalidRequest(f"a {target.method} request has no body, so it cannot have params", field="params")
     if target.headers:
         _check_headers(target.headers, task)
     used_secrets = {secret for value in target.headers.values() for secret in SECRET_REFERENCE.findall(value)}
     if unused := sorted(task.secrets.keys() - used_secrets):
-        text = f"the call would not use this secret: write ${{{unused[0]}}} in one of its headers"
+        text = f"this secret is unused: reference it as ${{{unused[0]}}} in a header"
         raise InvalidRequest(text, field=f"secrets.{unused[0]}")
     return HttpCall(target.url, target.method, target.headers, target.expect_status)
 
@@ -442,18 +446,18 @@ def _check_headers(headers: dict[str, str], task: Submission) -> None:
     spellings: dict[str, str] = {}
     for name, value in headers.items():
         if _HEADER_NAME.fullmatch(name) is None:
-            raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
+            raise InvalidRequest(f"{name!r} is not a valid header name", field="http.headers")
         if name.lower() in _CONNECTION_HEADERS | _HEADERS_OF_ATTEMPTS:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
         if (first := spellings.setdefault(name.lower(), name)) != name:
-            raise InvalidRequest(f"this repeats the header {first}: join the values", field=f"http.headers.{name}")
+            raise InvalidRequest(f"duplicate of header {first}: combine the values", field=f"http.headers.{name}")
         if name.lower() == "content-type" and value.strip().lower().startswith(_FORM_TYPES):
             text = "the body is always JSON. To send a form, run curl as a command"
             raise InvalidRequest(text, field=f"http.headers.{name}")
         if _HEADER_VALUE.fullmatch(value) is None:
-            raise InvalidRequest("a header is one line of printable text", field=f"http.headers.{name}")
+            raise InvalidRequest("a header value must be one line of printable text", field=f"http.headers.{name}")
         if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
-            text = f"${{{unknown[0]}}} stands for a secret that the task does not have: add --secret {unknown[0]}=NAME"
+            text = f"${{{unknown[0]}}} refers to a secret that the task does not have: add --secret {unknown[0]}=NAME"
             raise InvalidRequest(text, field=f"http.headers.{name}")
 
 
@@ -479,9 +483,9 @@ def _resources(task: Submission) -> dict[str, int]:
             raise InvalidRequest("a task can reserve whole GPUs, or a fraction of one", field="gpus")
     for name, amount in task.resources.items():
         if name in ("cpus", "memory", "gpus"):
-            raise InvalidRequest(f"{name} has a field of its own", field=f"resources.{name}")
+            raise InvalidRequest(f"use the top-level `{name}` field instead", field=f"resources.{name}")
         if not is_label_key(name):
-            raise InvalidRequest(f"{name!r} cannot be the name of a resource", field="resources")
+            raise InvalidRequest(f"{name!r} is not a valid resource name", field="resources")
         if amount:
             resources[name] = _thousandths(amount, f"resources.{name}")
     return resources
@@ -490,7 +494,7 @@ def _resources(task: Submission) -> dict[str, int]:
 def _thousandths(amount: float, field: str) -> int:
     thousandths = to_thousandths(amount)
     if not thousandths:
-        raise InvalidRequest("the smallest amount is 0.001", field=field)
+        raise InvalidRequest("the minimum amount is 0.001", field=field)
     return thousandths
 
 
@@ -513,7 +517,9 @@ def _grace_s(task: Submission) -> float:
         return RESUME_GRACE_S if task.resume else _GRACE_S
     grace_s = _seconds(task.grace, "grace")
     if grace_s > GRACE_S_MAX:
-        raise InvalidRequest("at most 1h is allowed, because others may wait for this task to end", field="grace")
+        raise InvalidRequest(
+            "must be at most 1h, because other tasks may be waiting for this one to stop", field="grace"
+        )
     return grace_s
 
 
@@ -523,10 +529,10 @@ def _not_before_utc(task: Submission, now_utc: float) -> float:
         delay_s = _seconds(task.delay, "delay")
         return now_utc + delay_s if delay_s else NO_TIME
     if task.delay:
-        raise InvalidRequest("give either `delay` or `at`, not both", field="at")
+        raise InvalidRequest("specify either `delay` or `at`, not both", field="at")
     if not isinstance(task.at, str):
         if task.at < AT_S_MIN:
-            problem = "a number is seconds since 1970. Write a date as text, and a duration as `delay`"
+            problem = "a number is read as seconds since 1970; pass a date as a string, or a duration as `delay`"
             raise InvalidRequest(problem, field="at")
         return task.at
     parsed(require_zone, task.at, "at")
@@ -539,7 +545,7 @@ def _deadline_utc(task: Submission, now_utc: float, not_before_utc: float) -> fl
     if not within_s:
         return NO_TIME
     if now_utc + within_s <= not_before_utc:
-        raise InvalidRequest("the deadline passes before the task may begin", field="deadline")
+        raise InvalidRequest("the deadline is before the task's earliest start time", field="deadline")
     return now_utc + within_s
 
 
@@ -561,7 +567,7 @@ def _backoff(backoff: BackoffRequest) -> Backoff:
 def _checked_labels(task: Submission) -> dict[str, str]:
     for name, value in task.labels.items():
         if not is_label_key(name):
-            raise InvalidRequest(f"{name!r} cannot be a label: letters, digits and ._/- are allowed", field="labels")
+            raise InvalidRequest(f"{name!r} is not a valid label name: use letters, digits and ._/-", field="labels")
         if not value.isprintable():
             raise _unprintable(f"labels.{name}")
     return task.labels

@@ -20,10 +20,10 @@ from taskd.errors import ConfigError, TaskdError
     epilog="""\b
 Examples:
   taskd backup /var/backups/taskd-$(date +%F).tar
-  taskd backup nightly.tar --force            replaces the last one
+  taskd backup nightly.tar --force            replaces the previous backup
 
-A backup holds the tasks, their results and the nodes, as they were when it began: all that a scheduler keeps. It does
-not hold the cluster key, or task output beyond the last lines, which stays on the workers.""",
+A backup contains all of a scheduler's state (tasks, results and nodes) as of the time the backup started. It does
+not contain the cluster key, or task output other than the last lines, which stays on the workers.""",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--force", is_flag=True, help="Replace FILE once the new backup is complete.")
@@ -37,7 +37,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     path = Path(file)
     # The backup is verified and then renamed into place, which would replace a symlink, pipe or device.
     if not _is_regular_or_new(file):
-        raise ConfigError(f"{file!r} is not a regular file", advice="name the file itself, such as backup.tar")
+        raise ConfigError(f"{file!r} is not a regular file", advice="specify a file name, such as backup.tar")
     if path.exists() and not force:
         raise ConfigError(f"{path} already exists; use --force to replace it")
     partial = path.with_name(f".{path.name}.partial")
@@ -80,17 +80,17 @@ Examples:
   taskd restore /var/backups/taskd-2026-03-01.tar --force
   systemctl start taskd@scheduler
 
-If another scheduler of the cluster still runs, you need no backup: start with an empty state directory, and this one
-copies everything from the other.""",
+If another scheduler of the cluster is running, you need no backup: start with an empty state directory, and this one
+replicates everything from the other.""",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
 @click.option("--key-file", metavar="F", type=click.Path(dir_okay=False), help="Where the scheduler keeps its key.")
 @click.option("--force", is_flag=True, help="Move existing state aside.")
 @click.option(
-    "--new-node", is_flag=True, help="Use a new node id, because the node of the backup still runs elsewhere."
+    "--new-node", is_flag=True, help="Use a new node ID, because the backed-up node is still running elsewhere."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print what was done as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def restore(
     file: str, state_dir: str | None, key_file: str | None, *, force: bool, new_node: bool, as_json: bool
 ) -> None:

@@ -29,7 +29,7 @@ Examples:
 )
 @ids_argument
 @filters
-@click.option("--json", "as_json", is_flag=True, help="Print the ids of the tasks that were cancelled.")
+@click.option("--json", "as_json", is_flag=True, help="Print the IDs of the cancelled tasks as JSON.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @pass_session
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
@@ -55,7 +55,7 @@ def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], a
             what = plural(len(cancelled_ids), "task") + ("" if cancelled_ids else of_yours(chosen))
         already_ended = len(set(ids)) - len(cancelled_ids)
         if already_ended > 0 and not any(map(may_name_several, ids)):
-            what += f", {already_ended:,} had already ended"
+            what += f", {already_ended:,} had already finished"
         click.echo(f"cancelled {what}")
 
 
@@ -64,7 +64,7 @@ def _describe_cancelled(task: TaskView) -> str:
     text = "the whole sweep " if is_array(task.id) else ""
     text += f"{clean(task.name or task.command)} ({name_of(task)})"
     if task.progress is not None and task.progress.phase == "sending_results":
-        text += ". Its command has ended, so it can still succeed, unless a second cancel discards its files"
+        text += ". Its command has exited, so it can still succeed, unless a second cancel discards its files"
     return text
 
 

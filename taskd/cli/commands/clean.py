@@ -26,12 +26,12 @@ Examples:
   taskd clean --owner bob    # for administrators
 
 \b
-A sweep stands for its finished tasks, with all retries. The tasks stay in the
+A sweep selects its finished tasks, including retries. The tasks stay in the
 list, with their results, their output, and returned files of a few KiB.
 To delete shared inputs, clean all their tasks together. A retry then
 needs your originals. Files in your own directories are never deleted.
 Workers keep their caches of sent files until those expire or space runs out.
-The exit code is 1 if a worker does not answer.""",
+The exit code is 1 if a worker does not respond.""",
 )
 @ids_argument
 @filters
@@ -45,7 +45,7 @@ def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, An
     else:
         click.echo("\n".join(map(clean, _report(cleaned))))
     if cleaned.unreachable:
-        warn(clean(f"no answer from {', '.join(cleaned.unreachable)}, so the directories there are not deleted"))
+        warn(clean(f"no response from {', '.join(cleaned.unreachable)}, so the directories there were not deleted"))
     return int(bool(cleaned.unreachable))
 
 

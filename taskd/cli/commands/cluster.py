@@ -30,7 +30,7 @@ def cluster() -> None:
 @cluster.command(
     "status",
     epilog="""\b
-Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.
+Exit codes: 0 if a leader responds, 1 if none does, 3 if no daemon responds.
 
 \b
 Example:
@@ -52,7 +52,7 @@ def status(session: Session, as_json: bool) -> int:
     "files",
     epilog="""\b
 LIMIT is how much an owner may use after sending more files.
-OLD are results and states beyond finished_age_max. They count toward no
+OLD is results and states older than finished_age_max. They count toward no
 limit, and are deleted when space is needed. To free more, use taskd clean.
 
 \b
@@ -73,7 +73,7 @@ def files(session: Session, as_json: bool) -> None:
         if found.evictable_bytes
         else ""
     )
-    click.echo(f"the file store has {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
+    click.echo(f"the file store uses {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
     if found.owners:
         rows = [
             [clean(usage.owner) or "(unknown)", *map(size_text, (usage.bytes, usage.bytes_max, usage.evictable_bytes))]
@@ -151,7 +151,7 @@ def _durability_text(view: ClusterView) -> str:
         return f"{state}: no standby is in sync"
     if len(view.replicas) > 1:
         return f"{state}: accepted tasks are on one disk until a standby is in sync"
-    return f"{state}: accepted tasks are on one disk; a second scheduler would keep a copy"
+    return f"{state}: accepted tasks are on one disk; a second scheduler would keep a replica"
 
 
 def _stage_text(replica: SchedulerView) -> str:
@@ -177,8 +177,8 @@ def _note(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
     if stage == "away":
         return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""
     if replica.replicated is not None:
-        return f"{plural(replica.replicated, 'task')} copied so far"
+        return f"{plural(replica.replicated, 'task')} replicated so far"
     can_take_over = stage == "in_sync" and replica.may_lead
     if can_take_over and view.leader is not None and replica.node_id < view.leader:
-        return "will lead soon, because its id is lower"
+        return "will lead soon, because its ID is lower"
     return ""

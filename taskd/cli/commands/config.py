@@ -39,7 +39,7 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
         return
     where = str(path) if path.exists() else f"{path} (does not exist)"
     differ = "differs from the default" if len(changed) == 1 else "differ from the defaults"
-    click.echo(f"{where}: no mistakes; {plural(len(changed), 'setting')} {differ}")
+    click.echo(f"{where}: no errors; {plural(len(changed), 'setting')} {differ}")
     print_fields([(key, _setting_text(key, value)) for key, value in changed.items()], indent="  ")
 
 

@@ -62,8 +62,8 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
         sys.stdout.flush()
         if may_open and not (_has_screen() and await _open_browser(address, files)):
             command = _ssh_command(gateway.port)
-            click.echo(f"To see it on another computer, run this there, then open the address:\n  {command}", err=True)
-        click.echo(f"The address works for {CODE_S:.0f} s. If you open it later, a new one appears here.", err=True)
+            click.echo(f"To view it on another computer, run this there, then open the address:\n  {command}", err=True)
+        click.echo(f"The address is valid for {CODE_S:.0f} s. If you open it later, a new one appears here.", err=True)
         click.echo("Ctrl-C stops the dashboard.", err=True)
         while not end.is_set() and not _is_stdout_reader_gone():
             with suppress(TimeoutError):
@@ -71,7 +71,7 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
     finally:
         files.close()
         await gateway.close()
-    click.echo("\nThe dashboard has ended.", err=True)
+    click.echo("\nThe dashboard has stopped.", err=True)
 
 
 async def _open_browser(address: str, files: ExitStack) -> bool:

@@ -38,7 +38,7 @@ _ALLOWED_TASKS_BY_LABEL = {
     epilog="""\b
 Examples:
   taskd doctor
-  taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
+  taskd doctor --state-dir /srv/taskd   for a daemon that is not responding
   taskd doctor --access laptop.access   from another machine
 
 This command checks the installed service, and runs a small task as you on each worker that is not busy.
@@ -55,7 +55,7 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
     is_remote = session.transport.is_remote
     if is_remote and (config or state_dir):
         raise click.UsageError(
-            "--config and --state-dir are for a daemon on this machine, but --access names another machine"
+            "--config and --state-dir are for a daemon on this machine, but --access specifies another machine"
         )
     cluster, why_no_answer = _read_cluster(session)
     findings: list[Finding] = []
@@ -105,7 +105,7 @@ def _read_cluster(session: Session) -> tuple[ClusterView | None, str]:
 def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
     """Check the responding daemon and then, if there is a leader, all nodes. Runs test tasks."""
     path = session.transport.path
-    yield Finding(OK, "daemon", f"{cluster.name} ({'+'.join(cluster.roles)}) answers on {path}")
+    yield Finding(OK, "daemon", f"{cluster.name} ({'+'.join(cluster.roles)}) responds on {path}")
     if not session.transport.is_remote:
         yield _check_socket(path)
         yield from _check_local_worker(cluster, path)
@@ -122,7 +122,7 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
     try:
         nodes = present(session.read(endpoints.nodes(), Nodes).nodes)
     except ApiError as error:
-        yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
+        yield Finding(FAIL, "nodes", f"the leader is not responding: {error.message}", "see the logs of both daemons")
         return
     yield from _check_workers(nodes)
     yield from run_tasks(session, nodes)
@@ -131,7 +131,9 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
     yield _check_keys(nodes)
     if len(cluster.read) > 1:
         on_leader, here = cluster.read[:2]
-        text = f"[api] read is {on_leader!r} on the leader, {here!r} here: what users see depends on which node answers"
+        text = (
+            f"[api] read is {on_leader!r} on the leader, {here!r} here: what users see depends on which node responds"
+        )
         yield Finding(WARN, "privacy", text, "set the same value on each scheduler, and restart taskd there")
 
 
@@ -148,8 +150,8 @@ def _check_local_worker(cluster: ClusterView, path: str) -> Iterator[Finding]:
 def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterator[Finding]:
     """Check the supervisor's version, and whether it isolates users and enforces resource limits."""
     if supervisor.version not in ("", worker.version):
-        text = f"version {supervisor.version} still runs tasks. It is replaced when they have ended"
-        drain = f"so that no new ones start: taskd node drain {worker.name}"
+        text = f"version {supervisor.version} is still running tasks. It will be replaced when they finish"
+        drain = f"to keep new ones from starting: taskd node drain {worker.name}"
         yield Finding(NOTE, "supervisor", text, f"{drain}. Afterwards: taskd node resume {worker.name}")
     if user := supervisor.shared_user:
         text = f"the tasks of all users share the system user {user}, so they can spy on and kill each other"
@@ -160,10 +162,10 @@ def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterat
         yield Finding(WARN, "task user", text, advice)
     if supervisor.no_limits_reason:
         text = f"a task can exceed its CPUs, and briefly its memory before it is killed: {supervisor.no_limits_reason}"
-        advice = "exact limits need both a kernel with cgroup v2, and the system service"
+        advice = "strict limits require both cgroup v2 and the system service"
         yield Finding(NOTE, "limits", text, advice)
     else:
-        yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
+        yield Finding(OK, "limits", "tasks cannot use more memory and CPU time than they reserve")
 
 
 def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
@@ -180,7 +182,7 @@ def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
         yield Finding(NOTE if unavailable else OK, "workers", "; ".join([f"{len(up)} up", *unavailable]))
     elif up:
         is_paused = any(node.unavailable_code == "pause" for node in up)
-        advice = "to end a pause, type there: taskd resume" if is_paused else ""
+        advice = "to unpause a worker, run on that machine: taskd resume" if is_paused else ""
         yield Finding(WARN, "workers", "; ".join(unavailable), advice)
 
 
@@ -207,7 +209,7 @@ def _check_keys(nodes: list[NodeView]) -> Finding:
     )
     if len(names_by_key) > 1:
         return Finding(
-            WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one expires"
+            WARN, "keys", text, "the key is being rotated: give all nodes the new one before the old one expires"
         )
     return Finding(OK, "keys", text)
 

@@ -94,6 +94,6 @@ class _CudaCheck:
 
     def advice(self, name: str) -> str:
         return (
-            f"try a CUDA program by hand on {name}. Until it works, set [worker] gpus = [] there and reload the "
+            f"try a CUDA program manually on {name}. Until it works, set [worker] gpus = [] there and reload the "
             "worker, because tasks still get this GPU"
         )

@@ -31,7 +31,7 @@ PORT_WAIT_S = 1.0
 # How long to listen for mDNS responses. If a local daemon uses mDNS too, the first response takes 1.2 s.
 LISTEN_S = 2.5
 
-SUDO_ADVICE = "type: sudo taskd doctor"
+SUDO_ADVICE = "run: sudo taskd doctor"
 
 OK = "ok"
 NOTE = "note"  # Informational: something is missing, but nothing is wrong.
@@ -94,7 +94,7 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
     places = installation.places
     path = file or f"{places.config}/{paths.CONFIG_NAME}"
     settings = config.Config(config.NodeSection(key_file=installation.key_file))
-    finding = Finding(OK, "settings", f"no mistakes in {path}" if os.path.exists(path) else "no mistakes")
+    finding = Finding(OK, "settings", f"no errors in {path}" if os.path.exists(path) else "no errors")
     try:
         if installation.needs_sudo and os.path.exists(path) and not os.access(path, os.R_OK, effective_ids=True):
             finding = Finding(WARN, "settings", f"this user cannot read {path}", SUDO_ADVICE)
@@ -104,7 +104,7 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
         check = "sudo taskd config check" if installation.needs_sudo else "taskd config check"
         if file:
             check += f" --config {shlex.quote(file)}"
-        finding = Finding(FAIL, "settings", error.message, f"correct the file or the variable, then: {check}")
+        finding = Finding(FAIL, "settings", error.message, f"fix the file or the variable, then: {check}")
     node = replace(
         settings.node,
         state_dir=os.path.abspath(state_dir or settings.node.state_dir or places.state),
@@ -127,9 +127,9 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
     if keys is None and has_daemon:
         return Finding(OK, "key", "the daemon uses a key from another location")
     if keys is None and not are_settings_read:
-        return Finding(NOTE, "key", "it is checked when the settings are correct, because they may name its file")
+        return Finding(NOTE, "key", "not checked until the settings are valid, because they may specify the key file")
     if keys is None:
-        advice = "a scheduler creates the key at its first start; a worker needs: taskd key import"
+        advice = "a scheduler creates the key on first start; a worker needs: taskd key import"
         return Finding(WARN, "key", f"there is no key in {path}", advice)
     return Finding(OK, "key", f"{keys.role} key of cluster {keys.current.fingerprint} in {path}")
 
@@ -171,8 +171,8 @@ def _state(settings: Config) -> Finding:
     directory = _state_dir(settings)
     if not os.path.exists(directory):
         if not os.access(_nearest_existing(directory), os.X_OK, effective_ids=True):
-            return Finding(WARN, "state", f"{directory} cannot be reached by this user", SUDO_ADVICE)
-        return Finding(OK, "state", f"{directory} will be created at the first start")
+            return Finding(WARN, "state", f"{directory} is not accessible to this user", SUDO_ADVICE)
+        return Finding(OK, "state", f"{directory} will be created on first start")
     try:
         refuse_obsolete_state(directory)
     except TaskdError as error:
@@ -184,9 +184,9 @@ def _state(settings: Config) -> Finding:
         except (FileNotFoundError, PermissionError):
             continue
         if mode & (stat.S_IWGRP | stat.S_IWOTH):
-            return Finding(FAIL, "state", f"{path} can be changed by other users", f"chmod 700 {path}")
+            return Finding(FAIL, "state", f"{path} is writable by other users", f"chmod 700 {path}")
     if mounts.is_on_network(directory.stat().st_dev):
-        text = f"{directory} is on a network disk: if its server hangs, the daemon can end or lose its database"
+        text = f"{directory} is on a network disk: if its server hangs, the daemon can crash or lose its database"
         return Finding(WARN, "state", text, "choose a directory on a local disk: [node] state_dir, or --state-dir")
     if is_in_memory(str(directory)):
         advice = "choose a directory on a disk: [node] state_dir, or --state-dir"
@@ -198,7 +198,7 @@ def _state(settings: Config) -> Finding:
             NOTE,
             "state",
             error.problem,
-            "a daemon needs the cluster name of its state directory in --cluster or [node] cluster",
+            "pass the state directory's cluster name to the daemon in --cluster or [node] cluster",
         )
     return Finding(OK, "state", f"{directory} is private")
 
@@ -240,7 +240,7 @@ def _sync(settings: Config) -> Finding:
     except OSError as error:
         return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", SUDO_ADVICE)
     median_s = statistics.median(took_s)
-    text = f"{median_s * 1000:.1f}ms to write a page safely to disk in {directory}"
+    text = f"{median_s * 1000:.1f}ms to fsync a page in {directory}"
     if median_s >= SYNC_WARN_S:
         advice = "every submission waits for this: use a local disk that is not busy"
         return Finding(FAIL if median_s >= SYNC_FAIL_S else WARN, "sync", text, advice)
@@ -273,10 +273,13 @@ def _interfaces(settings: Config) -> Finding:
     shown = ", ".join(addresses)
     if not addresses:
         wanted = ", ".join(settings.network.interfaces) or "none"
-        return Finding(FAIL, "interfaces", f"no usable interface (wanted: {wanted})", "see [network] interfaces")
+        return Finding(FAIL, "interfaces", f"no usable interface (configured: {wanted})", "see [network] interfaces")
     if all(ip_address(address.partition("%")[0]).is_loopback for address in addresses):
         return Finding(
-            WARN, "interfaces", f"only this machine: {shown}", "on other machines, name a scheduler: --join HOST:PORT"
+            WARN,
+            "interfaces",
+            f"only this machine: {shown}",
+            "on other machines, specify a scheduler: --join HOST:PORT",
         )
     return Finding(OK, "interfaces", shown)
 
@@ -298,7 +301,7 @@ def _discovery(settings: Config) -> Finding:
             "see which program uses UDP port 5353: ss -lunp; or set [network] join",
         )
     if not heard:
-        advice = "if one is running: let UDP 5353 through the firewalls, or name it: --join HOST:PORT"
+        advice = "if one is running, allow UDP 5353 through the firewalls, or specify it: --join HOST:PORT"
         return Finding(WARN, "discovery", "no scheduler was found by mDNS", advice)
     return Finding(OK, "discovery", "schedulers were found by mDNS")
 
@@ -314,7 +317,7 @@ def _port(settings: Config) -> Finding:
     host = host.strip("[]")
     port = int(number)
     if port == 0:
-        return Finding(OK, "port", "any free one")
+        return Finding(OK, "port", "any free port")
     where = "127.0.0.1" if host in ("", "0.0.0.0", "::") else host  # noqa: S104  # compared, not bound
     greeting = b""
     try:

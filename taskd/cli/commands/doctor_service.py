@@ -32,8 +32,8 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
         if root == Path("/"):
             yield _check_shell_command(program, installed.system_roles(root), is_system=True)
     elif not has_daemon and (user := _sudo_user_with_service()):
-        text = f"this machine has the service of the user {user}, not the system service"
-        yield Finding(WARN, "service", text, "type it without sudo: taskd doctor")
+        text = f"this machine has a user service for {user}, not the system service"
+        yield Finding(WARN, "service", text, "run it without sudo: taskd doctor")
     else:
         own = installed.user_service(paths.places())
         installation = Installation(own or paths.places(), os.environ)
@@ -61,7 +61,7 @@ def _check_shell_command(program: list[str], roles: list[str], *, is_system: boo
     install = f"install --role {','.join(roles)} --now"
     if not program or not version_of(program):
         advice = f"{sudo}{shlex.join(own_command())} {install}"
-        return Finding(FAIL, "command", "the program of the service is gone, or does not start", advice)
+        return Finding(FAIL, "command", "the service's executable is missing or does not start", advice)
     repair = f"{sudo}{shlex.join(program)} {install}"
     command = installed_command(is_system=is_system)
     if command is None:

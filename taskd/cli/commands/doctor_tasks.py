@@ -64,4 +64,4 @@ class _FileCheck:
         return f"a task with a file ran on {plural(len(names), 'worker')}"
 
     def advice(self, name: str) -> str:
-        return f"try it by hand: taskd run --constraint node={name} -- true"
+        return f"try it manually: taskd run --constraint node={name} -- true"

@@ -114,8 +114,8 @@ class _Trial:
         finally:
             self._is_over = True
         for task_id in list(self._undecided):
-            why = self._why_undecided.get(task_id, "the daemon does not answer")
-            self._record_verdict(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
+            why = self._why_undecided.get(task_id, "the daemon is not responding")
+            self._record_verdict(task_id, FAIL, f"it did not finish within {TIME_S_MAX:g} s: {why}")
 
     def cancel(self) -> None:
         """Cancel the unfinished tasks. Best effort: their deadline stops them otherwise."""
@@ -169,7 +169,7 @@ class _Trial:
             self._record_verdict(result.id, FAIL, text_of(json.loads(line)))
             return
         # `evaluate` may hang in a download, in which case `run` reports this reason.
-        self._why_undecided[result.id] = "its file has not arrived here"
+        self._why_undecided[result.id] = "its file was not downloaded"
         self._record_verdict(result.id, *self._check.judge(result, worker))
 
     def _give_up_waiting(self) -> None:

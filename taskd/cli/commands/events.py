@@ -27,11 +27,11 @@ NAMES_TIMEOUT_S = 2.0
 REOPEN_S = 0.2
 # {} is the node. Other events use the detail text from the daemon.
 SENTENCES = {
-    "leader.changed": "{} is the leader now",
-    "standby.in_sync": "{} has a copy of everything",
-    "standby.behind": "{} is too slow: its copy does not count for now",
-    "standby.gone": "{} no longer keeps a copy",
-    "durability.replicated": "a standby now keeps a copy of everything",
+    "leader.changed": "{} is now the leader",
+    "standby.in_sync": "{} has a complete replica",
+    "standby.behind": "{} is lagging: its replica does not count for now",
+    "standby.gone": "{} no longer keeps a replica",
+    "durability.replicated": "a standby now has a complete replica",
     "durability.local": "no standby is in sync: new tasks are on one disk only",
     "node.up": "{}",
 }
@@ -45,8 +45,8 @@ Examples:
   taskd events --kind leader --kind standby --kind durability
   taskd events --kind task.failed --json | while read event; do …; done
 
-Shows only new events, until you press Ctrl-C. If whatever reads them is too slow, the last event is
-`gap`: more happened than is shown. With -f the command then continues with new events.""",
+Shows only new events, until you press Ctrl-C. If the consumer is too slow, the last event is
+`gap`: some events were dropped. With -f the command then continues with new events.""",
 )
 @click.option("-f", "--follow", is_flag=True, help="Continue even if the daemon is unreachable for a while.")
 @click.option(

@@ -31,7 +31,7 @@ Examples:
 
 \b
 The command runs as the task's user, with the task's directory, variables,
-limits and GPUs, and stops when the task ends. If the task has already ended,
+limits and GPUs, and stops when the task does. If the task has already finished,
 the command runs as a new task among the files kept on that machine.
 
 \b
@@ -53,9 +53,9 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...], port:
     command = command[len(choices) :]
     whole_id, *others = session.whole_ids([task_id])
     if others:
-        raise click.UsageError(f"{task_id} selects several tasks: name one")
+        raise click.UsageError(f"{task_id} selects several tasks: specify one")
     if any(os.fsencode(word).decode(errors="replace") != word for word in command):
-        raise click.UsageError("an argument is not UTF-8: let a shell in the task make it, with sh -c")
+        raise click.UsageError("an argument is not valid UTF-8: build it inside the task, with sh -c")
     check_local(session, "taskd exec")
     from taskd.client.interactive.opening import wait_until_running
 
@@ -85,7 +85,7 @@ def _only_forward(session: Session, task: Json, port: int) -> int:
     forwarder = forward_port(session, task["id"], port)
     wait_for_result(session.transport, task["id"])
     forwarder.finish()
-    note("the task has ended")
+    note("the task has finished")
     return 0
 
 
@@ -110,7 +110,7 @@ def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...],
 
     if port is not None and not command:
         raise click.UsageError(
-            f"the task has ended. Start a server among its files: taskd exec ID --port {port} -- CMD"
+            f"the task has finished. Start a server in its directory: taskd exec ID --port {port} -- CMD"
         )
 
     def on_accepted(answer: Json) -> None:
@@ -119,7 +119,7 @@ def _exec_in_ended_task(session: Session, ended: Json, command: tuple[str, ...],
         if answer["omits_inputs"]:
             warn("the worker's disk is nearly full, so the task's data, packages and sent files are not restored")
         elif answer["has_new_directory"]:
-            warn("the directory of the task was not kept, so this is a new one with the files that were sent")
+            warn("the task's directory was not kept, so this is a new one with the files that were sent")
         if not command:
             note(clean(f"the task ran on {answer['worker_name']}: {ended['shell'] or shlex.join(ended['argv'])}"))
 

@@ -20,7 +20,7 @@ WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # Their text already i
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
 @id_argument
-@click.option("--json", "as_json", is_flag=True, help="Print JSON; `reason` is one of a fixed set of words.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; `reason` is one of a fixed set of codes.")
 @pass_session
 @for_each
 def explain(session: Session, task_id: str, as_json: bool) -> None:
@@ -49,7 +49,7 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if why.nodes:
         _print_machines(why)
     if problems := why.problems:
-        click.echo("\nProblems of the cluster:")
+        click.echo("\nCluster problems:")
         print_problems(problems, time.time())
 
 
@@ -59,7 +59,7 @@ def _print_machines(why: Explanation) -> None:
     rows.sort(key=lambda row: natural_key(row[0]))
     print_table(["MACHINE", "COULD RUN IT", "NOW"], rows, flexible=["MACHINE"])
     if why.reason == "NoHandler":
-        click.echo("It starts when a worker has a handler of this type, or a service of this type that works.")
+        click.echo("It starts when a worker has a handler of this type, or a healthy service of this type.")
     elif all(fit.ever is False for fit in why.nodes):
         click.echo("No machine could ever run it: change the task, or change or add a machine.")
 
@@ -69,7 +69,7 @@ def _fit_text(fit: NodeFit, reason: str) -> str:
     if fit.fits:
         return click.style("now", fg="green")
     if fit.ever is None:
-        return "not known"
+        return "unknown"
     if not fit.ever:
         return click.style("no" if reason == "NoHandler" else "never", fg="red")
     return click.style("when free" if fit.connected else "when back", fg="yellow")

@@ -40,14 +40,14 @@ single task deleted. Later fetches trim it to 30 days and 1 GiB.
 
 \b
 To protect your files, results go into a new directory task-ID unless you
-typed their pattern, either now or when submitting on this machine. A file
+specified their pattern, either now or when submitting on this machine. A file
 also goes there after a conflict, for example if several tasks return the
 same name. All files of a failed task go there, unless it has --resume.""",
 )
 @click.argument("task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=given_id)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
-    "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
+    "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's index, {NAME} its value."
 )
 @click.option("--force", is_flag=True, help="Replace your files instead of using task-ID.")
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Files of this attempt, not the newest.")

@@ -35,7 +35,7 @@ See docs/how-to/postgresql-transactions.md.""",
 @click.option("--type", "types", multiple=True, metavar="TYPE", help="Submit tasks of this type; repeatable.")
 @click.option("--sql", metavar="ROLE", help="Print the SQL that lets the application with this role submit tasks.")
 @click.option(
-    "--status", "is_status", is_flag=True, help="Show how many tasks are waiting, and why tasks were refused."
+    "--status", "is_status", is_flag=True, help="Show how many tasks are waiting, and why tasks were rejected."
 )
 @click.option("--json", "as_json", is_flag=True, help="With --status: print one JSON object per line.")
 @click.option(
@@ -43,10 +43,12 @@ See docs/how-to/postgresql-transactions.md.""",
     default="6d",
     show_default=True,
     type=DURATION,
-    help="Refuse older tasks. Must be less than finished_age_max of the schedulers.",
+    help="Reject older tasks. Must be less than the schedulers' finished_age_max.",
 )
 @click.option("--replicated", is_flag=True, help="Keep rows until their tasks are on two disks.")
-@click.option("--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the usual places.")
+@click.option(
+    "--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the standard locations."
+)
 @click.option("--access", metavar="F", help="Access file of a daemon on another machine. Default: $TASKD_ACCESS.")
 def forward(
     url: str | None,
@@ -61,7 +63,7 @@ def forward(
 ) -> None:
     """Submit the tasks that applications have queued in the PostgreSQL database at URL."""
     if as_json and (sql is not None or not is_status):
-        raise click.UsageError("--json goes with --status")
+        raise click.UsageError("--json requires --status")
     if sql is not None:
         from taskd.integrations.forwarder.schema import schema
 
@@ -70,9 +72,11 @@ def forward(
         click.echo(schema(sql, urlsplit(url or "").username or ROLE), nl=False)
         return
     if url is None:
-        raise click.UsageError("the URL of the database is missing. Example: taskd forward postgresql:///shop --status")
+        raise click.UsageError("the database URL is missing. Example: taskd forward postgresql:///shop --status")
     if not (types or is_status):
-        raise click.UsageError("--type is missing: name the types that applications may submit, such as --type confirm")
+        raise click.UsageError(
+            "--type is missing: specify the types that applications may submit, such as --type confirm"
+        )
     import asyncio
 
     from taskd.client.async_transport import AsyncTransport
@@ -94,7 +98,7 @@ def _print_status(rows: Sequence[Mapping[str, Any]], *, as_json: bool) -> None:
         print_lines(map(dict, rows))
         return
     if not rows:
-        click.echo("no tasks are waiting, and none were refused")
+        click.echo("no tasks are waiting, and none were rejected")
     for row in rows:
-        what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
+        what = "waiting" if row["refused"] is None else f"rejected: {clean(row['refused'])}"
         click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")

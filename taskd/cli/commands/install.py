@@ -43,18 +43,18 @@ Examples:
   sudo "$(which taskd)" install --role scheduler,worker --now
   taskd install --role worker --dry-run
 
-The service takes over the key and the tasks of your user service, or of a daemon that you started by hand.
-You can safely repeat this command. It adds roles, and `taskd uninstall` takes one away.
-The last line says "ready", or what is missing and what to type next.
+The service takes over the key and the tasks of your user service, or of a manually started daemon.
+You can safely repeat this command. It adds roles, and `taskd uninstall` removes one.
+The last line says "ready", or what is missing and what to run next.
 
 With the Debian package, you only need `systemctl enable --now taskd@worker`.""",
 )
 @_roles
 @click.option("--now", "is_now", is_flag=True, help="Start the service now, and wait until it is ready.")
-@click.option("--join", multiple=True, metavar="HOST:PORT", help="Add the address of a scheduler to the settings.")
-@click.option("--cluster", metavar="NAME", help="Write the name of the cluster into the settings.")
+@click.option("--join", multiple=True, metavar="HOST:PORT", help="Add a scheduler's address to the settings.")
+@click.option("--cluster", metavar="NAME", help="Write the cluster name to the settings.")
 @click.option("--task-user", metavar="USER", help="Write [worker] task_user into the settings.")
-@click.option("--key-from-stdin", "reads_key", is_flag=True, help="Store the key that `taskd key show` has printed.")
+@click.option("--key-from-stdin", "reads_key", is_flag=True, help="Store the key printed by `taskd key show`.")
 @click.option("--program", metavar="PATH", help="Path of the program for the service. Default: this one, or a copy.")
 @click.option("--verbose", "is_verbose", is_flag=True, help="Print each step.")
 @_dry
@@ -146,7 +146,7 @@ def _service_for(steps: Steps, *, is_removal: bool = False) -> SystemService | U
     facts = survey(MachineShell())
     removes_user_service = is_removal and user_template(places()).exists()
     if facts.scope == "system" and facts.roles and not removes_user_service:
-        raise ConfigError("this machine has the system service: to change that, type the command with sudo")
+        raise ConfigError("this machine has the system service: to change it, run the command with sudo")
     return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
 
 
@@ -184,7 +184,7 @@ def _checked_program(steps: Steps, programs: Path, given: str) -> str:
     from taskd.install.own_program import given_program
 
     if not given.startswith("/"):
-        raise ConfigError(f"--program {given}: give the full path", field="program")
+        raise ConfigError(f"--program {given}: specify an absolute path", field="program")
     if not steps.is_image:
         if not steps.is_dry and shutil.which(given) is None:
             raise ConfigError(f"--program {given}: there is no such program", field="program")
@@ -233,14 +233,16 @@ def _check_handlers(steps: Steps, program: Program, roles: tuple[Role, ...]) -> 
     if _is_for_system(steps):
         packages = shlex.join(requirements_of(["taskd", *lost]))
         way_out = (
-            "The system service needs an environment that belongs to root:\n"
+            "The system service needs an environment owned by root:\n"
             f"  sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install {packages} && "
             f"sudo /opt/taskd/bin/taskd {install}"
         )
     else:
         own = shlex.quote(str(Path(sys.executable).with_name("taskd")))
         way_out = f"To run the service from this environment:\n  {own} {install} --program {own}"
-    raise ConfigError(f"the handlers need {', '.join(lost)}, which the service's copy of taskd would lack. {way_out}")
+    raise ConfigError(
+        f"the handlers need {', '.join(lost)}, which would be missing from the service's taskd installation. {way_out}"
+    )
 
 
 def _check_for_system(paths: list[str]) -> None:

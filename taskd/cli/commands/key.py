@@ -18,7 +18,7 @@ from taskd.errors import ConfigError
 if TYPE_CHECKING:
     from taskd.transport.keyring import Keys
 
-_RELOAD = "let the daemons of this machine read the key: taskd reload"
+_RELOAD = "make the daemons on this machine reload the key: taskd reload"
 _RESTART = "if taskd runs on this machine, restart it"  # A reload rejects another cluster's key.
 
 
@@ -63,13 +63,13 @@ def show(role: str, path: Path) -> None:
     """Print the key that other machines need. Keep it secret."""
     found = _load(path)
     if role == "scheduler" and found.role == "worker":
-        raise ConfigError(f"{path} holds a worker key; only machines with a scheduler have the scheduler key")
+        raise ConfigError(f"{path} contains a worker key; only machines with a scheduler have the scheduler key")
     wanted = found.of_workers() if role == "worker" else found
     click.echo(wanted.text)
     note(f"cluster {found.current.fingerprint}; on the other machine: taskd key import")
 
 
-@key.command("create", epilog="\b\nExample, for the secret of a container:\n  taskd key create --key-file cluster.key")
+@key.command("create", epilog="\b\nExample, for a container secret:\n  taskd key create --key-file cluster.key")
 @_key_file
 def create(path: Path) -> None:
     """Create the key of a new cluster in advance. Otherwise the first scheduler creates it."""
@@ -98,7 +98,7 @@ def fingerprint(path: Path, as_json: bool) -> None:
         return
     click.echo(f"{found.role} key of cluster {found.current.fingerprint}")
     if found.previous is not None:
-        word = "over since" if time.time() >= found.until_utc else "accepted until"
+        word = "expired since" if time.time() >= found.until_utc else "accepted until"
         click.echo(f"previous key {found.previous.fingerprint}, {word} {format_instant(found.until_utc)}")
 
 
@@ -122,7 +122,9 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
     from taskd.transport.keyring import parse_keys
 
     if words:
-        raise click.UsageError("type `taskd key import` alone, then paste the key: others can read your command line")
+        raise click.UsageError(
+            "run `taskd key import` without arguments, then paste the key: others can read your command line"
+        )
     if sys.stdin.isatty():
         text = click.prompt("Paste the key, and press Enter (it is not shown)", hide_input=True, err=True)
     else:
@@ -147,11 +149,11 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
     "rotate",
     epilog="""\b
 Examples, on a scheduler's machine:
-  taskd key rotate              if `taskd node add` has added the machines
-  taskd key rotate --grace 0    after a theft
+  taskd key rotate              if the machines were added with `taskd node add`
+  taskd key rotate --grace 0    if the key was stolen
 
 \b
-For each machine that was added by hand:
+For each machine that was added manually:
   taskd key show --role worker | ssh other 'taskd key import && taskd reload'""",
 )
 @click.option(
@@ -176,7 +178,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
     if is_only_here or given or not inventory_path().exists():
         _rotate_file(_key_path(given), grace)
         if not is_only_here and "SUDO_USER" in os.environ:
-            note("if you have added machines with `taskd node add`, now type `taskd key rotate` without sudo")
+            note("if you added machines with `taskd node add`, now run `taskd key rotate` without sudo")
         return
     with fleet_at_terminal() as fleet:
         from taskd.install.deploy.rotate import rotate_everywhere
@@ -195,7 +197,7 @@ def _rotate_file(path: Path, grace: float | None) -> None:
 
     found = _load(path)
     if found.role == "worker":
-        raise ConfigError(f"{path} holds a worker key: rotate the key on a scheduler's machine")
+        raise ConfigError(f"{path} contains a worker key: rotate the key on a scheduler's machine")
     now_utc = time.time()
     if len(found.valid(now_utc)) > 1:
         text = f"the last rotation ends at {format_instant(found.until_utc)}"
@@ -206,7 +208,7 @@ def _rotate_file(path: Path, grace: float | None) -> None:
     click.echo(f"created the key of cluster {new.current.fingerprint} in {path}")
     until = f"accepted until {format_instant(new.until_utc)}"
     if not grace_s:
-        until = "no longer accepted by nodes that have read the new one"
+        until = "no longer accepted by nodes that have loaded the new one"
     click.echo(f"the previous key {found.current.fingerprint} is {until}")
     note(f"{_RELOAD}; then on each other machine: taskd key import")
 
@@ -220,7 +222,7 @@ def end_grace(path: Path) -> None:
         click.echo(f"{path} has no previous key")
         return
     found.without_previous().save(path, force=True)
-    click.echo(f"the previous key {found.previous.fingerprint} is forgotten")
+    click.echo(f"the previous key {found.previous.fingerprint} was removed")
     note(_RELOAD)
 
 

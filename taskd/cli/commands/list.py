@@ -199,7 +199,7 @@ def _checkpoint_note(task: TaskView, now_utc: float) -> str:
     """For a task with --resume: return the age of its latest snapshot, or a note that snapshots are failing."""
     if task.snapshotted is not None and not task.is_finished:
         return f"checkpoint {duration_text(max(0, round(now_utc - task.snapshotted)))} old"
-    return "checkpoint not copied" if task.progress is not None and task.progress.snapshot_problem else ""
+    return "checkpoint not saved" if task.progress is not None and task.progress.snapshot_problem else ""
 
 
 def _progress_note(task: TaskView) -> str:

@@ -38,17 +38,17 @@ Examples:
   taskd logs 5b3f2a1c --to results
 
 \b
-Each line of a sweep's output begins with the parameters or the number of
+Each line of a sweep's output begins with the parameters or the index of
 its task. -f follows up to 32 unfinished tasks at a time, in order.
 
 \b
-In a terminal, colours are kept and other control characters are escaped, as
+In a terminal, colors are kept and other control characters are escaped, as
 in \\x1b, unless you add --raw. Files and pipes receive the exact bytes.
-The exit code is 125 if the worker has not kept all of the output.""",
+The exit code is 125 if the worker did not keep all of the output.""",
 )
 @id_argument
 @click.option(
-    "-f", "--follow", "is_following", is_flag=True, help="Follow the output until the task ends, across retries."
+    "-f", "--follow", "is_following", is_flag=True, help="Follow the output until the task finishes, across retries."
 )
 @click.option("--stdout", is_flag=True, help="Print only standard output.")
 @click.option("--stderr", is_flag=True, help="Print only standard error.")
@@ -80,7 +80,7 @@ def logs(
     names_one_task = _names_one_task(task_id, entries)
     unfinished = sum(entry.index is not None and entry.state not in ENDED_STATES for entry in entries)
     if unfinished and not names_one_task:
-        warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
+        warn(f"{plural(unfinished, 'task')} had not finished, so output is missing")
     if to is not None:
         path_stems = {entry.id: os.path.join(directory_for(to, entry), str(_number_or_id(entry))) for entry in started}
         return 0 if save_output(session, path_stems, streams, attempt) else OUTPUT_MISSING

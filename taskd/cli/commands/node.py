@@ -156,10 +156,10 @@ Examples:
 
 \b
 With --wait the exit code is 1 if the node is lost or resumed before its last
-task has ended.""",
+task has finished.""",
 )
 @click.option("-m", "--reason", default="", metavar="TEXT", help="The reason, shown in lists and by `taskd explain`.")
-@click.option("--wait", is_flag=True, help="Wait until the last task there has ended.")
+@click.option("--wait", is_flag=True, help="Wait until the last task on the node has finished.")
 @_node_options
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
     """Stop sending new tasks to a node, for example before maintenance.
@@ -170,8 +170,8 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
     found = session.read(endpoints.drain(node_id, reason), NodeView)
     if found.running and not as_json:
         click.echo(
-            f"running tasks continue. To stop them, type `taskd pause --stop` on {found.name}: "
-            "they start again, with --resume from their last save",
+            f"running tasks continue. To stop them, run `taskd pause --stop` on {found.name}: "
+            "they will restart, from their last checkpoint if they have --resume",
             err=True,
         )
     while wait and found.state == "draining":

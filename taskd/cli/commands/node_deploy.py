@@ -63,4 +63,4 @@ def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
             abandon_machines(fleet, hosts)
         else:
             remove_machines(fleet, hosts)
-    note("a copy of the cluster key would still work: to prevent that, type `taskd key rotate`")
+    note("a copy of the cluster key would still work: to prevent that, run `taskd key rotate`")

@@ -27,7 +27,7 @@ def users(*, as_json: bool) -> None:
         rows = [[user, clean(lease.owner), clean(lease.origin)] for user, lease in leases.items()]
         print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible=["OWNER"])
     else:
-        note("no system user is lent on this machine")
+        note("no system user is assigned on this machine")
 
 
 @click.command(

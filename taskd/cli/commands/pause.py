@@ -15,7 +15,7 @@ from taskd.schema.cluster import OwnWorker
 
 @click.command("pause", epilog="\b\nExamples:\n  taskd pause\n  taskd pause --for 2h --stop")
 @click.option("--for", "duration_s", type=DURATION, default="8h", show_default=True, help="How long, at most 30 days.")
-@click.option("--stop", is_flag=True, help="Also end the tasks that run here. They start again on other machines.")
+@click.option("--stop", is_flag=True, help="Also stop the tasks running here. They restart on other machines.")
 @pass_session
 def pause(session: Session, duration_s: float, stop: bool) -> None:
     """Start no new tasks on this machine for a few hours. Running tasks continue.
@@ -26,7 +26,7 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
     count = found.running
     goes_on = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
     if stop:
-        goes_on = f" {plural(count, 'task')} {'ends' if count == 1 else 'end'} here and will run elsewhere."
+        goes_on = f" {plural(count, 'task')} {'stops' if count == 1 else 'stop'} here and will run elsewhere."
     click.echo(f"{_state_sentence(found)}{goes_on if count else ''} `taskd resume` ends the pause.")
 
 
@@ -56,6 +56,6 @@ def _state_sentence(found: OwnWorker) -> str:
     closed = (
         f"is {clean(found.unavailable_reason)}: no new task starts here."
         if found.unavailable_reason
-        else "takes new tasks."
+        else "accepts new tasks."
     )
     return f"{clean(found.name)} {closed}"

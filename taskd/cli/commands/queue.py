@@ -68,13 +68,13 @@ def _rate(text: str) -> float:
     epilog="\b\nExamples:\n  taskd queue set gpu --max-concurrent 8 --priority 10\n  taskd queue set mail --rate 10/m",
 )
 @click.option(
-    "--max-concurrent", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks at once. 0: no limit."
+    "--max-concurrent", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks concurrently. 0: no limit."
 )
 @click.option(
     "--rate",
     type=Parsed("rate", _rate),
     metavar="N/s",
-    help="Maximum rate of starts, evenly spaced: 10/s, 30/m. 0: no limit.",
+    help="Maximum start rate, evenly spaced: 10/s, 30/m. 0: no limit.",
 )
 @click.option("--priority", type=int, metavar="N", help="Queues with a higher priority go first; default 0.")
 @_queue_options
@@ -115,7 +115,7 @@ def remove(session: Session, name: str, as_json: bool) -> None:
         print_json(found)
     else:
         started = f"; {plural(found.waiting, 'waiting task')} may start now" if found.paused else ""
-        click.echo(f"{clean(name)} has no settings any more{started}")
+        click.echo(f"{clean(name)} no longer has any settings{started}")
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:

@@ -81,7 +81,7 @@ shows the newest result.
 \b
 A task without a result shows the newest value of each number that it has
 printed repeatedly or near its end, such as loss=0.31, marked with *. In CSV
-and JSON, that column is output.loss. At a terminal, values that are equal in
+and JSON, that column is output.loss. In a terminal, values that are equal in
 all rows are printed once, above the table.
 
 \b
@@ -90,14 +90,14 @@ is prefixed with '. --json prints all text unchanged.""",
 )
 @id_argument
 @click.option("--sort", metavar="COLUMN", help="Sort by this column; -COLUMN puts the largest first.")
-@click.option("-w", "--watch", is_flag=True, help="Keep the table up to date until all tasks have ended.")
+@click.option("-w", "--watch", is_flag=True, help="Keep the table up to date until all tasks have finished.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with exact numbers, seconds and bytes.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @pass_session
 def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as_csv: bool, as_json: bool) -> None:
     """Show a sweep as a table, with the parameters, state and result of each task."""
     if as_csv + as_json + watch > 1:
-        raise click.UsageError("--watch, --csv and --json cannot be combined: give one of them")
+        raise click.UsageError("--watch, --csv and --json cannot be combined: pass only one")
     found = _watch(session, task_id, sort) if watch else _read(session, task_id)
     _print_task_warnings(found)
     metric_prefix = FROM_OUTPUT if as_csv or as_json else ""
@@ -264,7 +264,7 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
 
     notes = []
     if left_out:
-        notes.append(f"no room for {plural(len(left_out), 'column')}: to see all, add | less -S")
+        notes.append(f"not enough space for {plural(len(left_out), 'column')}: to see all, add | less -S")
     if with_metrics:
         notes.append(f"{MARK} marks the newest numbers in the output. For curves: taskd dashboard")
     if sort is not None and sort_column is None:

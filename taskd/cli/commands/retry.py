@@ -56,8 +56,8 @@ Use --owner or --state to select others.""",
     is_flag=True,
     help="For --resume: continue from the last snapshot of the running program, if its final state is damaged.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the new ids as JSON; with --wait, the results.")
-@click.option("-q", "--quiet", is_flag=True, help="Print only the new ids.")
+@click.option("--json", "as_json", is_flag=True, help="Print the new IDs as JSON; with --wait, the results.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only the new IDs.")
 @pass_session
 def retry(
     session: Session,
@@ -102,7 +102,7 @@ def retry(
     if unfinished_count > 0:
         which = "it" if len(named_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(named_ids):,}"
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
-        warn(f"{which} has not ended{advice}")
+        warn(f"{which} has not finished{advice}")
     elif not new_ids and not (as_json or quiet):
         note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
 

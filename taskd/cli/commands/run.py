@@ -47,7 +47,7 @@ Examples:
   taskd run --constraint distro=debian --shell 'apt list --upgradable | wc -l'
 
 \b
-The command runs on any worker with room, in a new directory with the files
+The command runs on any worker with capacity, in a new directory with the files
 that you send. Without files, it uses your current directory if it can.
 Standard input is passed on if it is a file or a pipe.
 
@@ -84,7 +84,7 @@ def run(
         task = task._replace(terminal=has_terminal, port=has_port)
     has_chosen_input = has_no_input or task.input is not None
     if not (has_terminal or has_chosen_input) and _wants_terminal(command):
-        warn(f"{command[0]} ends at once without a terminal. Add -t after `taskd run`")
+        warn(f"{command[0]} exits immediately without a terminal. Add -t after `taskd run`")
     task = with_whole_ids(session, task)._replace(id=new_id(), input=None)
     input_path = options.input
     if not has_chosen_input and is_input(sys.stdin):
@@ -101,11 +101,11 @@ def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool)
 
     if has_terminal and not terminal.has_terminal():
         raise click.UsageError(
-            "-t needs a terminal as the input and the output, and must run in the foreground. "
+            "-t needs a terminal for input and output, and must run in the foreground. "
             "Use ssh -t instead of ssh, and timeout --foreground instead of timeout"
         )
     if has_terminal and task.input is not None:
-        raise click.UsageError("with -t the input is your terminal: leave out --input")
+        raise click.UsageError("with -t the input is your terminal: omit --input")
 
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:

@@ -50,8 +50,8 @@ EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FILE_FIELDS = {"send", "send_each", "data", "project"}
 
 _local_zone = cache(local_zone)  # `taskd schedule list` needs the zone for each schedule.
-_owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
-_json = click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+_owner = click.option("--owner", default="", metavar="USER", help="The schedule's owner. For administrators.")
+_json = click.option("--json", "as_json", is_flag=True, help="Print the response as JSON.")
 
 
 def _schedule_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -68,7 +68,7 @@ class AddCommand(GroupedCommand):
     """Parses `schedule add`: the name comes first, and the command follows the options, as in `taskd submit`."""
 
     COMMON = ("cron", "every", "zone", "missed", "overlap", "send", "fetch", "shell", "env")
-    GROUPS: ClassVar = {"Its times": ("cron", "every", "zone", "missed", "overlap"), **GroupedCommand.GROUPS}
+    GROUPS: ClassVar = {"Timing": ("cron", "every", "zone", "missed", "overlap"), **GroupedCommand.GROUPS}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Pass the leading NAME as a hidden option, because click stops reading options at the first argument."""
@@ -90,11 +90,11 @@ Examples:
 
 \b
 A pattern is: minute, hour, day of the month, month, day of the week.
-An existing schedule is replaced; without a command, only its times change.
+An existing schedule is replaced; without a command, only its timing changes.
 
 \b
 Files and lists are read once, when you add the schedule, so --each takes no
-pattern of files. Download the results of a run with `taskd fetch NAME`.""",
+file patterns. Download a run's results with `taskd fetch NAME`.""",
 )
 @click.option("--schedule", "called", hidden=True)
 @click.option("--cron", metavar="PATTERN", help="When it runs, such as '30 2 * * *' for 02:30 every night.")
@@ -108,7 +108,7 @@ pattern of files. Download the results of a run with `taskd fetch NAME`.""",
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "allow"]),
-    help="Skip a run if the last one has not ended (default), or not.",
+    help="Skip a run if the last one has not finished (default), or allow it.",
 )
 @work_options
 @_owner
@@ -164,14 +164,14 @@ def add(
     if has_files or work.each_line:
         warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
     elif pattern := _guess_expanded_glob(work.command):
-        warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command into --shell '...'"))
+        warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command in --shell '...'"))
     _warn_of_origin(existing, view)
 
 
 def _check_times(cron: str | None, every: float | None, zone: str | None) -> None:
     """Raise UsageError unless --cron, --every and --zone are consistent."""
     if (cron is None) == (every is None):
-        raise click.UsageError(f"say when: either --cron or --every. Example: {EXAMPLE}")
+        raise click.UsageError(f"specify either --cron or --every. Example: {EXAMPLE}")
     if every is not None and every < 1:
         raise click.UsageError("--every: the shortest interval is one second")
     if every is not None and zone is not None:

@@ -46,7 +46,7 @@ Examples:
     "--max-concurrent",
     type=click.IntRange(1, SERVICE_CONCURRENCY_MAX),
     metavar="N",
-    help="Open at most N calls to this instance. Default: the worker's slots.",
+    help="Make at most N concurrent calls to this instance. Default: the worker's slots.",
 )
 @click.option("--timeout", type=DURATION, metavar="TIME", help="For tasks that set none; 0: no limit. Default: 10m.")
 @click.option("--retries", type=count(RETRIES_MAX), metavar="N", help="For tasks that set none. Default: 0.")
@@ -86,7 +86,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     """
     check_local(session, "deregistration")
     if url == "":
-        raise click.BadParameter("it is empty: give a value, or leave the option out", param_hint="--url")
+        raise click.BadParameter("it is empty: pass a value, or omit the option", param_hint="--url")
     session.retry_for()
     try:
         result = session.read(endpoints.deregister_service(name, url, 0.0), DeregisteredService)

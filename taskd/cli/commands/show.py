@@ -45,7 +45,7 @@ WORKER_S = 5.0  # The timeout for listing the task's files.
 LEADER_S = 1.0  # The timeout for querying the leader about a running task.
 TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
-PROVISIONAL = "it ended while a scheduler was offline; that scheduler may have a different result"
+PROVISIONAL = "it finished while a scheduler was offline; that scheduler may have a different result"
 DIVIDED = "two leaders that could not reach each other both started it"
 CAME_BACK = "a worker that was considered lost came back with a running command or a result"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was unreachable"
@@ -88,7 +88,7 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
     elif task.state == "waiting" and task.attempts:
         _show_absent_worker(session, task, now_utc)
     elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
-        note(f"why it waits: taskd explain {name_of(task)}")
+        note(f"why it is waiting: taskd explain {name_of(task)}")
     elif task.state == "running" and not is_array(task.id):
         _show_absent_worker(session, task, now_utc)
 
@@ -161,7 +161,7 @@ def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
         ("only where", ", ".join(text for text in task.constraints if text not in implied_constraints)),
         ("returns", _cut(", ".join(task.fetch))),
         ("each gets", _cut(", ".join(task.send_each))),
-        ("inputs/", "the files that the earlier tasks have returned" if task.after_files else ""),
+        ("inputs/", "the files returned by its prerequisites" if task.after_files else ""),
         ("resumes", "in the same directory, with all its files" if task.resume else ""),
         ("exec of", task.exec_of or ""),
         ("retry of", task.retry_of or ""),
@@ -189,7 +189,7 @@ def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
         ("not before", instant_text(task.not_before, now_utc)),
-        ("to begin by", instant_text(task.deadline, now_utc)),
+        ("must start by", instant_text(task.deadline, now_utc)),
         ("next try", instant_text(task.due, now_utc) if task.finished is None else ""),
         ("finished", instant_text(task.finished, now_utc)),
         ("took", duration_text(took_s(task, now_utc))),
@@ -227,23 +227,23 @@ def _stored_text(files: StoredFiles, task: TaskDetail, now_utc: float) -> str:
     if files.deleted is not None:
         text = deletion_text(files.status, files.deleted)
     elif files.status == "missing":
-        text = "deleted after finished_age_max" if is_expired else "on no scheduler that answers"
+        text = "deleted after finished_age_max" if is_expired else "not on any responding scheduler"
     elif task.safe_until is None or is_expired:
         text = "stored"
     elif is_past_retention:
-        text = "stored until the room is needed"
+        text = "stored until the space is needed"
     else:
         text = f"stored until {instant_text(task.safe_until, now_utc)}"
-        text += ", then until the room is needed" if is_kept_longer else ""
+        text += ", then until the space is needed" if is_kept_longer else ""
     return f"of {plural(files.count, 'task')}: {text}" if is_array(task.id) and files.kind != "sent" else text
 
 
 def _checkpoint_text(task: TaskDetail, now_utc: float) -> str:
     """For a task with --resume: describe when its last snapshot was taken."""
     if task.snapshotted is not None:
-        return f"copied {instant_text(task.snapshotted, now_utc)}"
+        return f"saved {instant_text(task.snapshotted, now_utc)}"
     if task.resume and task.attempts and not task.is_finished:
-        return "not copied yet"
+        return "not saved yet"
     return ""
 
 
@@ -299,7 +299,9 @@ def _left_text(left: LeftoverFilesView | None) -> str:
     """Format the number and size of an attempt's leftover files."""
     if left is None or not left.count:
         return ""
-    return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (", lost for lack of room" if left.lost else "")
+    return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (
+        ", lost for lack of disk space" if left.lost else ""
+    )
 
 
 def _show_files(session: Session, task: TaskDetail) -> None:
@@ -311,7 +313,7 @@ def _show_files(session: Session, task: TaskDetail) -> None:
         listing = session.read(endpoints.directory(task.id), DirectoryListing, Deadline(WORKER_S))
     except (TaskdError, TimeoutError) as error:
         if last.leftover is not None and last.leftover.count:
-            _show_block("files", error.message if isinstance(error, TaskdError) else "they were not listed in time")
+            _show_block("files", error.message if isinstance(error, TaskdError) else "listing them timed out")
         return
     lines = [f"{size_text(file.bytes):>8}  {clean(file.name)}" for file in listing.files[:FILES_SHOWN_MAX]]
     if listing.count > len(lines):

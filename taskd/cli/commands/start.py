@@ -35,9 +35,9 @@ Examples:
 It runs until Ctrl-C or SIGTERM. SIGHUP, or `taskd reload`, reloads the configuration and the handlers. Every option is
 also a setting: see `taskd config show`.""",
 )
-@click.option("--role", "roles", type=ROLE, metavar="ROLE", help="scheduler, worker, or both with a comma.")
+@click.option("--role", "roles", type=ROLE, metavar="ROLE", help="scheduler, worker, or both separated by a comma.")
 @click.option(
-    "--node-id", "id", type=click.IntRange(min=1), metavar="N", help="The live scheduler with the lowest id leads."
+    "--node-id", "id", type=click.IntRange(min=1), metavar="N", help="The live scheduler with the lowest ID leads."
 )
 @click.option("--name", help="Name shown in lists and logs. Default: the host name.")
 @click.option(
@@ -59,7 +59,7 @@ also a setting: see `taskd config show`.""",
     "--handlers",
     multiple=True,
     metavar="MODULE",
-    help="A Python module with @task functions, found from here; repeatable.",
+    help="A Python module with @task functions, imported from the current directory; repeatable.",
 )
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), help="Lowest level to log.")
 def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[str, ...], **given: Any) -> int:
@@ -77,7 +77,7 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
             overrides[f"{section}.{name}"] = value
     if handlers:
         if "worker" not in roles:
-            raise click.UsageError("--handlers is for workers: write --role scheduler,worker or --role worker")
+            raise click.UsageError("--handlers is for workers: pass --role scheduler,worker or --role worker")
         overrides["worker.handlers"] = [module for text in handlers for module in text.split(",")]
         overrides["worker.handler_path"] = [_working_directory()]
     return run(roles, Path(config) if config else None, overrides)

@@ -36,7 +36,7 @@ Examples:
   taskd status -w
 
 \b
-Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
+Exit codes: 0 if a leader responds, 1 if none does, 3 if no daemon responds.""",
 )
 @click.option("-w", "--watch", is_flag=True, help="Refresh every second, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")

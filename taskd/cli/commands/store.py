@@ -31,7 +31,9 @@ def check(url: str, as_json: bool) -> None:
         return
     leads = "no tasks yet" if report.last_leader is None else f"node {report.last_leader} was the last leader"
     kept = (
-        "replicated: commits wait for a second server" if report.replicated else "local: commits do not wait for a copy"
+        "replicated: commits wait for a second server"
+        if report.replicated
+        else "local: commits do not wait for a replica"
     )
     click.echo(f"ok: PostgreSQL {report.version}, {leads}\nround trip: {report.round_trip_ms:.1f} ms\n{kept}")
 
@@ -39,14 +41,14 @@ def check(url: str, as_json: bool) -> None:
 @store.command(
     "move",
     epilog="""\b
-On the scheduler that leads, while it runs, this copies the tasks:
+Run this on the leader, while it is running, to copy the tasks:
   taskd store move postgresql://taskd@db1/taskd
 
-Then stop all schedulers, and run it again on each of them. Set `url` in the section [store] of /etc/taskd/taskd.toml,
+Then stop all schedulers, and run it again on each of them. Set `url` in the [store] section of /etc/taskd/taskd.toml,
 and start them. Workers keep running meanwhile.""",
 )
 @click.argument("url")
-@click.option("--back", is_flag=True, help="Move the tasks from URL into the scheduler's own database again.")
+@click.option("--back", is_flag=True, help="Move the tasks from URL back into the scheduler's local database.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
 def move(url: str, state_dir: str | None, *, back: bool) -> None:
     """Move this scheduler's tasks into the database at URL."""

@@ -113,7 +113,7 @@ def read_work(
     array = array_of(task, work, is_scheduled=is_scheduled)
     task = task._replace(array=array, input=None)  # `prepare` reads --input once for all tasks.
     if options.input == "-" and work.reads_stdin:
-        raise click.UsageError("standard input can only be read once: name a file for --input")
+        raise click.UsageError("standard input can only be read once: specify a file for --input")
     task = with_whole_ids(session, task)
     if work.from_toml is not None:
         tasks, run = _tasks_of_toml(work.from_toml, task, is_scheduled=is_scheduled)
@@ -173,7 +173,7 @@ Examples:
   generate-tasks | taskd submit --from-json - --queue bulk --wait
 
 \b
-The command runs on any worker with room, in a new directory with the files
+The command runs on any worker with capacity, in a new directory with the files
 that you send. Without files, it uses your current directory if it can.
 To download the --fetch files, add --wait, or run `taskd fetch` later.
 
@@ -185,15 +185,15 @@ literally, for example --each "size='64-128','a,b'".
 
 \b
 If several tasks return the same file name, the files go into task-ID/NUMBER.
-With --wait, the exit code is 125 if any other file cannot be put in place.""",
+With --wait, the exit code is 125 if any other file cannot be written.""",
 )
 @work_options
 @click.option("--idempotency-key", "key", metavar="TEXT", help="Ignore repeated submissions with this key for a day.")
 @click.option("--wait", is_flag=True, help="Wait for the tasks. For one task, print its output or result.")
 @to_option
 @click.option("--dry-run", is_flag=True, help="Check everything and show what would be submitted.")
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
-@click.option("-q", "--quiet", is_flag=True, help="Print only ids.")
+@click.option("--json", "as_json", is_flag=True, help="Print the response as JSON.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only IDs.")
 @pass_session
 def submit(
     session: Session,
@@ -218,7 +218,7 @@ def submit(
     if dry_run:
         return _show_plan(session, prepared, as_json=as_json)
     if key is not None and prepared.is_list:
-        raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
+        raise click.UsageError("--idempotency-key is for one task; in a file, give each task a unique `id`")
     accepted = _submit(session, prepared, key)
     if not (as_json or quiet):
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
@@ -281,7 +281,7 @@ def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
     if not given:
         raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
     if len(given) > 1:
-        raise click.UsageError(f"{' and '.join(given)} cannot be combined: give one of them")
+        raise click.UsageError(f"{' and '.join(given)} cannot be combined: pass only one")
 
 
 def _check_words(command: Sequence[str], verb: str) -> None:
@@ -297,7 +297,7 @@ def _check_words(command: Sequence[str], verb: str) -> None:
             f"{command[0]} is not a program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
         )
     if misplaced := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
-        note(f"{misplaced[0]} was passed to {command[0]}: write options of taskd before the command")
+        note(f"{misplaced[0]} was passed to {command[0]}: put taskd's options before the command")
 
 
 def _is_shell_line(word: str) -> bool:

@@ -10,7 +10,7 @@ import click
 @click.command(
     "supervisor",
     hidden=True,
-    epilog="It listens on the socket that the service manager hands over, or on --socket. A worker finds it by the "
+    epilog="It listens on the socket that the service manager passes in, or on --socket. A worker finds it through the "
     "environment variable TASKD_SUPERVISOR. See docs/how-to/install.md.",
 )
 @click.option("--user", required=True, help="The user that tasks run as; never root.")
@@ -19,14 +19,14 @@ import click
     default="",
     metavar="GROUP",
     envvar="TASKD_SUBMITTERS",
-    help='Members of this group may have tasks that run as themselves. Workers need task_user = "@submitter".',
+    help='Members of this group may run tasks under their own account. Workers need task_user = "@submitter".',
 )
 @click.option(
     "--directory",
     default="/var/lib/taskd-tasks",
     show_default=True,
     type=click.Path(file_okay=False),
-    help="Parent directory of the tasks' private directories.",
+    help="Parent directory of the tasks' scratch directories.",
 )
 @click.option("--allow-user", default="taskd", show_default=True, help="The user that may connect, besides root.")
 @click.option(
@@ -34,7 +34,7 @@ import click
     default=16384,
     show_default=True,
     type=click.IntRange(1, 4_000_000),
-    help="How many processes all tasks of a user may have together.",
+    help="Maximum total number of processes across one user's tasks.",
 )
 @click.option("--socket", "path", default="", type=click.Path(dir_okay=False), help="Where to listen.")
 def supervisor(user: str, submitters: str, directory: str, allow_user: str, processes_max: int, path: str) -> int:

@@ -61,7 +61,7 @@ Example:
     type=click.Choice(["user", "admin", "read-only"]),
     default="user",
     show_default=True,
-    help="user: acts on tasks of its own. admin: does everything. read-only: changes nothing.",
+    help="user: manages its own tasks. admin: full access. read-only: cannot change anything.",
 )
 @click.option("--expires", type=DURATION, metavar="D", help="How long it is valid, such as 90d. Default: no limit.")
 @click.option("--url", metavar="URL", help="URL of this daemon for clients. Default: this host and its port.")
@@ -85,7 +85,7 @@ def create(
     from taskd.util.system.private_files import save_private
 
     if expires == 0:
-        raise click.UsageError("--expires 0 would never be valid. For a token that never expires, leave out --expires")
+        raise click.UsageError("--expires 0 would never be valid. For a token that never expires, omit --expires")
     user = user or name
     for what, text in (("a token's name", name), ("a user's name", user)):
         if not _NAME.fullmatch(text):
@@ -121,7 +121,7 @@ def _warn_if_unusable(settings: Config) -> None:
 
     if not settings.api.listen:
         warn(
-            "HTTPS is off, so this token cannot be used yet. In taskd.toml, below [api], set listen = "
+            "HTTPS is off, so this token cannot be used yet. In taskd.toml, under [api], set listen = "
             f'[":{API_PORT_DEFAULT}"], and restart the daemon'
         )
     elif not key_path(settings).exists():

@@ -40,7 +40,7 @@ Examples:
 \b
 CPU HOURS, GPU HOURS and GiB HOURS (of memory) are what tasks have reserved.
 USED is their measured CPU time, and AT PEAK their peak memory times their
-hours. Both are measured only for commands that have ended. Short tasks are
+hours. Both are measured only for commands that have exited. Short tasks are
 deleted after finished_age_max, 7d by default, and then no longer count.""",
 )
 @click.option("--since", type=PAST_TIME, default="7d", show_default=True, help="How long ago, or a date or time.")
@@ -58,7 +58,7 @@ deleted after finished_age_max, 7d by default, and then no longer count.""",
 def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: bool, as_json: bool) -> None:
     """Show the CPU hours, GPU hours and memory of each user, queue or machine."""
     if as_csv and as_json:
-        raise click.UsageError("--csv and --json cannot be combined: give one of them")
+        raise click.UsageError("--csv and --json cannot be combined: pass only one")
     report = session.read(endpoints.usage(since, until, by), UsageReport)
     if as_json:
         print_json(report)
@@ -90,7 +90,7 @@ def _print_table(report: UsageReport) -> None:
     if total.cpu_unknown_attempts or total.memory_unknown_attempts:
         text = (
             f"* Of {plural(total.attempts, 'attempt')}, CPU time is unknown for {total.cpu_unknown_attempts:,} "
-            f"and memory for {total.memory_unknown_attempts:,}. Only commands that have ended are measured, "
+            f"and memory for {total.memory_unknown_attempts:,}. Only commands that have exited are measured, "
             "and a very small memory peak may be missed."
         )
         click.echo(wrapped(text, "  "))

@@ -24,14 +24,14 @@ Examples:
   taskd wait --queue bulk
 
 The exit code is that of the task. For several tasks: 0 if all succeeded, else 1.
-124 means that --timeout has passed.
+124 means that --timeout expired.
 
 A sweep includes its retries, even those submitted during the wait.""",
 )
 @ids_argument
 @filters
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Stop waiting after this time. The tasks continue.")
-@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON, one line for each task.")
+@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON, one line per task.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; use the exit code.")
 @pass_session
 def wait(

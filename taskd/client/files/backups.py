@@ -114,7 +114,7 @@ def _is_own(path: str) -> bool:
     if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_user(os.path.dirname(path)):
         return False
     if os.path.islink(path):
-        raise NotADirectoryError(None, "backups are not written through a link: remove it", path)
+        raise NotADirectoryError(None, "cannot write backups through a symlink: remove it", path)
     return True
 
 
@@ -129,7 +129,7 @@ def _create(top: str, name: str) -> str:
     with suppress(FileExistsError):
         os.mkdir(top, 0o755)
     if not _is_own(top):
-        raise PermissionError(None, "this directory for backups belongs to another user", top)
+        raise PermissionError(None, "the backup directory belongs to another user", top)
     with suppress(FileExistsError), open(os.path.join(top, ".gitignore"), "x") as file:
         file.write("*\n")
     directory = os.path.join(top, name)

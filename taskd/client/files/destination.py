@@ -380,7 +380,11 @@ class DestinationWriter:
         aside = self._aside_directory(archive) if why else ""
         path = archive.path_of(member.name, aside)
         if aside:
-            clash = "another file has its name: fetch it alone" if self._has_other_file(path, member, archive) else ""
+            clash = (
+                "another file has the same name: fetch it separately"
+                if self._has_other_file(path, member, archive)
+                else ""
+            )
             if self._note_refusal(member, clash or archive.why_unsafe(member, aside)):
                 return
         archive.make_directories(member.name, aside)

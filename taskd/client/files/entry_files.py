@@ -53,7 +53,9 @@ def find_paths(send: Sequence[str], array: ArrayField) -> EntryPaths:
     for number, item in numbered_items(array):
         paths |= dict.fromkeys(fill(template, number, item) for template in templates)
         if len(paths) > ENTRY_PATHS_MAX:
-            raise InvalidRequest(f"the tasks of one sweep can have {ENTRY_PATHS_MAX:,} files: make several sweeps")
+            raise InvalidRequest(
+                f"a sweep can send at most {ENTRY_PATHS_MAX:,} per-task files: split it into several sweeps"
+            )
     for path in paths:
         _check_path(path)
     return EntryPaths(templates, list(paths))
@@ -112,11 +114,13 @@ def _check_path(path: str) -> None:
     """Raise InvalidRequest unless a per-task path is relative and points below the working directory."""
     if os.path.isabs(path) or os.path.splitdrive(path)[0] or ".." in path.replace(os.sep, "/").split("/"):
         raise InvalidRequest(
-            f"{path} cannot arrive under the same path, because it is absolute or has '..': "
-            "change to a directory above the files, and name them from there"
+            f"{path} cannot keep its path on the worker, because it is absolute or contains '..': "
+            "change to a directory above the files, and use paths relative to it"
         )
     if posixpath.normpath(path) == ".":
-        raise InvalidRequest(f"a task would receive the whole directory {path!r}: for all tasks, write --send .")
+        raise InvalidRequest(
+            f"a task would receive the whole directory {path!r}: to send it to all tasks, pass --send ."
+        )
 
 
 class EntryFiles:
@@ -153,7 +157,7 @@ class EntryFiles:
         for found in self._sets.values():
             for member in found.files:
                 if any(f"{member.name}/".startswith(f"{link}/") for link in data_links):
-                    raise InvalidRequest(f"{member.name} is in --data and in --send: give it only once")
+                    raise InvalidRequest(f"{member.name} is in both --data and --send: specify it only once")
                 other = common.members.get(member.name)
                 if other is None:
                     continue

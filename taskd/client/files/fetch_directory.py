@@ -76,7 +76,7 @@ def _check_placeholders(template: str, names: Sequence[str]) -> None:
     for word in _PLACEHOLDER.findall(template):
         if not Placeholders(names).names_in(f"{{{word}}}"):
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
-            raise InvalidRequest(f"--to {template}: {{{word}}} is not known; choose from: {known}")
+            raise InvalidRequest(f"--to {template}: unknown placeholder {{{word}}}; choose from: {known}")
 
 
 def valid_names(names: Iterable[str]) -> list[str]:
@@ -90,5 +90,5 @@ def _checked_value(value: str) -> str:
     has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None
     if "" in components or has_hidden_or_parent or has_special_character:
-        raise InvalidRequest(f"the value {value!r} cannot be a part of --to: use {{#}}, or the value's .stem")
+        raise InvalidRequest(f"the value {value!r} cannot be used in --to: use {{#}}, or the value's .stem")
     return value

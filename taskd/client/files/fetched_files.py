@@ -179,10 +179,10 @@ class FetchedFiles:
         age = format_duration(max(1, round(time.time() - min(self._copied_utc.values()))))
         count = len(self._copied_utc)
         if self._is_single:
-            return [f"the files are from a copy of the task's directory, taken {age} ago"]
+            return [f"the files are from a snapshot of the task's directory, taken {age} ago"]
         if count == 1:
-            return [f"the files of 1 task are from a copy of its directory, taken {age} ago"]
-        return [f"the files of {count:,} tasks are from copies of their directories, taken up to {age} ago"]
+            return [f"the files of 1 task are from a snapshot of its directory, taken {age} ago"]
+        return [f"the files of {count:,} tasks are from snapshots of their directories, taken up to {age} ago"]
 
     def take(self, result: Result) -> None:
         """Download and write a task's result files, or count it as a task without files."""
@@ -243,7 +243,7 @@ class FetchedFiles:
         except ApiError as error:
             if error.code not in _NOT_STORED:
                 raise
-            self.warnings[f"the copy of the task's directory is not available: {error.message}"] += 1
+            self.warnings[f"the snapshot of the task's directory is not available: {error.message}"] += 1
             return False
 
     def _write_from_copy(self, result: Result, patterns: Sequence[str], directory: str) -> bool:
@@ -298,7 +298,7 @@ class FetchedFiles:
         if not self._is_single:
             patterns = self.destination.patterns
             deeper = [f"**/{pattern}" for pattern in patterns if "/" not in pattern and pattern not in (".", "*", "**")]
-            advice = f". To look in subdirectories too: {shlex.join(deeper)}" if deeper else ""
+            advice = f". To search subdirectories too: {shlex.join(deeper)}" if deeper else ""
             self.gaps[f"no file that matches {shlex.join(patterns)}{advice}"] += 1
 
     def compare(self, result: Result) -> None:
@@ -425,14 +425,18 @@ class FetchedFiles:
             command = self.fetch_command(short_id(result.array or result.id))
             again = f"{error.strerror or error}. To try again: {command}"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                again += "\nWhile files are unpacked, they need twice their size. With --to, you can use another disk"
+                again += "\nUnpacking files temporarily needs twice their size. Pass --to to use another disk"
             raise OSError(error.errno, again, error.filename or directory) from None
 
     def _count_task_without_files(self, result: Result) -> None:
         """Count a task that returned no files, under a reason that completes the sentence "3 tasks have ..."."""
         patterns = self.destination.patterns
         name = short_id(result.array or result.id)
-        why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "neither succeeded nor returned a file"
+        why = (
+            f"not finished: taskd wait {name}"
+            if result.state in UNFINISHED
+            else "neither succeeded nor returned a file"
+        )
         if result.is_success:
             why = f"returned no file that matches --fetch {shlex.join(patterns)}"
         if not (result.is_success and result.warnings):  # The warnings already list the unmatched patterns.
@@ -443,7 +447,7 @@ class FetchedFiles:
         groups = defaultdict[tuple[WhyAside, str], list[str]](list)
         for path, file in self._writer.written.items():
             if file.why_aside is not None and file.why_aside in reasons:
-                advice = f". To write among your files: {self.fetch_command(file.task)} --force"
+                advice = f". To write them in place: {self.fetch_command(file.task)} --force"
                 groups[file.why_aside, "" if file.why_aside in _IN_SPITE_OF_FORCE else advice].append(path)
         for (why, advice), paths in groups.items():
             yield f"wrote {_count(paths)} to a new directory, because {why.value}: {_listed(sorted(paths))}{advice}"

@@ -106,7 +106,7 @@ class FileSet:
                     continue
             if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(source_prefix), member.target):
                 advice = self._advice_for_link(member)
-                raise InvalidRequest(f"{member.path!r} is a link that leads out of the directory: {advice}")
+                raise InvalidRequest(f"{member.path!r} is a symlink that points outside the directory: {advice}")
             self._add_member(member)
             if kind == stat.S_IFDIR:
                 inner_rules = rules.inside(member.path) if rules is not None else None
@@ -115,12 +115,12 @@ class FileSet:
     def _advice_for_link(self, link: Member) -> str:
         """Return advice for a symlink that points outside the directory being sent."""
         if not self._is_filtered:
-            return "give --data a directory that also has the target, or replace the link by a copy"
+            return "pass --data a directory that also contains the target, or replace the link with a copy"
         # Specifying the link helps only if it then arrives at the same path. A path inside the root does. Any other
         # path arrives under its last component, which is correct only for a top-level link.
         if link.path == self._root + link.name.replace("/", os.sep) or "/" not in link.name:
-            return "name it with --data or --send, or leave it out in .taskdignore"
-        return "replace it by a copy, or leave it out in .taskdignore"
+            return "pass it to --data or --send, or exclude it in .taskdignore"
+        return "replace it with a copy, or exclude it in .taskdignore"
 
     def _add_member(self, member: Member) -> None:
         """Add a member to the current source, unless it is already there. Two files must not share a name."""

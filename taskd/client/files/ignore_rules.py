@@ -201,7 +201,7 @@ def _git(*arguments: str) -> str:
         )
     except subprocess.TimeoutExpired:
         raise InvalidRequest(
-            f"git has not answered within {GIT_S_MAX:g} s. Try it by hand: {shlex.join(command)}"
+            f"git did not respond within {GIT_S_MAX:g} s. Try running it manually: {shlex.join(command)}"
         ) from None
     except (OSError, subprocess.CalledProcessError):
         return ""

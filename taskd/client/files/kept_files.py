@@ -91,7 +91,7 @@ class KeptFiles:
         """Have the worker pack the matching files of a task, and write them. If that fails, use the file store."""
         if location is not None and location.state == "unreachable":
             self._fall_back_to_store(
-                result, f"the directory of the task is on {location.worker_name}, which does not answer"
+                result, f"the task's directory is on {location.worker_name}, which is not responding"
             )
             return
         patterns = [_filled(pattern, result) for pattern in self._patterns]

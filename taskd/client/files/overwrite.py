@@ -20,10 +20,10 @@ class FileAction(Enum):
 class WhyAside(Enum):
     """Why a file is diverted to its task's conflict directory. Each value follows the word "because" in messages."""
 
-    SAME_NAME = "several tasks have returned the same name"
+    SAME_NAME = "several tasks returned the same name"
     UNDECIDED = "other tasks of the sweep may still return the same name"
     NOT_TYPED = "this machine has no record that you asked for these files"
-    NOT_SUCCEEDED = "the files of a task that has not succeeded may be incomplete"
+    NOT_SUCCEEDED = "the files of an unsuccessful task may be incomplete"
     EDITED = "your file was changed after the task was submitted"
     OCCUPIED = "another file or directory is in the way"
     HIDDEN = "a placeholder is not allowed to produce a hidden file name"

@@ -135,20 +135,22 @@ class Retry:
         if not self._ongoing_ids:
             return ""
         tasks = short_list([short_id(task_id) for task_id in self._ongoing_ids], NAMED_MAX)
-        return f"already being retried as {tasks}, which is left as it is. To send changed files, cancel that first"
+        return (
+            f"already being retried as {tasks}, which is left unchanged. To send changed files, cancel that retry first"
+        )
 
     def _lost_state_text(self) -> str:
         """Return the warning about `resume` retries whose saved state is gone, or ""."""
         if not self._without_state_count:
             return ""
         who = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
-        return f"{who} from the beginning, because the state was deleted by `taskd clean`, or when its room was needed"
+        return f"{who} from the beginning, because the state was deleted by `taskd clean` or to free disk space"
 
     def _gone_paths_text(self) -> str:
         if not self._gone_paths:
             return ""
         paths = short_list(self._gone_paths, NAMED_MAX)
-        return f"tasks receive the copy that was sent before, if their file does not exist any more: {paths}"
+        return f"these files no longer exist, so their tasks receive the copies that were sent before: {paths}"
 
     def _unknown_paths_text(self) -> str:
         if not self._ids_with_old_files:
@@ -235,7 +237,7 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
     retry = Retry(files, "same_files=True", **options)
     retry.run({"ids": [task_id]}, same_files=same_files)
     if not retry.selected_ids:
-        raise ValueError(f"task {short_id(task_id)} has not ended: wait for it or cancel it before you retry it")
+        raise ValueError(f"task {short_id(task_id)} has not finished: wait for it or cancel it before you retry it")
     for text in filter(None, (retry.changes_text(), retry.added_text())):
         _log.info("%s", text)
     for text in filter(None, (retry.warning_text(), *retry.not_retried_lines())):

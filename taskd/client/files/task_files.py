@@ -354,7 +354,7 @@ class TaskFiles:
         results: Iterable[Result] = lines if is_array(first.id) else [first, *lines]
         is_single = results == [first]
         if attempt is not None and not (is_single and patterns):
-            raise InvalidRequest("with an attempt, name one task and the patterns of its files")
+            raise InvalidRequest("to fetch from an attempt, specify one task and the patterns of its files")
 
         detail = self._detail(first.id if is_single else first.array or first.id)
         task_id = detail.sweep or detail.id
@@ -508,7 +508,7 @@ class TaskFiles:
                 received.write(part)
                 progress.update(name, received.bytes)
         if received.name != name:
-            raise ProtocolError("the files of the task arrived damaged: try again")
+            raise ProtocolError("the task's files were corrupted in transit: try again")
         file.seek(0)
 
 

@@ -259,7 +259,9 @@ def _wants_project(wanted: object) -> bool:
     if wanted is None:
         return False
     if not isinstance(wanted, bool):
-        raise InvalidRequest(f"give true or false, not {wanted!r}: the project is found automatically", field="project")
+        raise InvalidRequest(
+            f"expected true or false, not {wanted!r}: the project is found automatically", field="project"
+        )
     return wanted
 
 
@@ -268,7 +270,7 @@ def _paths(given: object, name: str) -> list[str]:
     if given is None:
         return []
     if isinstance(given, str | os.PathLike | Mapping) or not isinstance(given, Iterable):
-        raise InvalidRequest(f"give a list of paths, not {given!r}", field=name)
+        raise InvalidRequest(f"expected a list of paths, not {given!r}", field=name)
     return [str(path) for path in given]
 
 
@@ -328,5 +330,5 @@ def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str,
         shared[source.name] = FileSet(is_filtered=False)
         shared[source.name].add(Source(source.path, source.name.rpartition("/")[2]))
     if doubled := [source.name for source in sent if is_within(source.name, shared)]:
-        raise InvalidRequest(f"{min(doubled)} is in --data and in --send: give it only once")
+        raise InvalidRequest(f"{min(doubled)} is in both --data and --send: specify it only once")
     return shared

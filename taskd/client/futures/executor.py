@@ -46,7 +46,7 @@ UNSUPPORTED_OPTIONS = {
     "input": "pass the data as an argument",
     "notify": "submit a command, or an array",
     "resume": "submit a command, or keep the checkpoint on a shared disk",
-    "max_tasks_per_child": "make a new Executor when you need new processes",
+    "max_tasks_per_child": "create a new Executor when you need new processes",
 }
 
 
@@ -228,7 +228,7 @@ class Executor(futures.Executor):
 
     def _check_usable(self) -> None:
         if self._manager.is_forked:
-            raise RuntimeError("this Executor belongs to the process that forked this one: make another one here")
+            raise RuntimeError("this Executor belongs to the process that forked this one: create a new one here")
         if self._manager.broken is not None:
             raise BrokenProcessPool(str(self._manager.broken))
         if self._is_shut_down:
@@ -321,11 +321,11 @@ def _check_pool_arguments(
     if max_workers is not None and max_workers < 1:
         raise ValueError("max_workers must be greater than 0")
     if mp_context is not None and mp_context.get_start_method() == "fork":
-        raise ValueError("a process on another machine cannot be forked from this one: leave out mp_context")
+        raise ValueError("a process on another machine cannot be forked from this one: omit mp_context")
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     if initializer is None and initargs:
-        raise TypeError("initargs are the arguments of an initializer: give one, or leave them out")
+        raise TypeError("initargs requires an initializer: pass one, or omit initargs")
 
 
 def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
@@ -335,12 +335,12 @@ def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
         if name in given:
             raise TypeError(f"an Executor does not have the option `{name}`: {advice}")
     if "/" in python and "software" in given:
-        raise ValueError("`python` and `software` both choose the interpreter: give only one of them")
+        raise ValueError("`python` and `software` both choose the interpreter: pass only one of them")
     if python and given.get("project"):
-        raise ValueError("`python` and `project` both choose the interpreter: give only one of them")
+        raise ValueError("`python` and `project` both choose the interpreter: pass only one of them")
     file_option = next((name for name in task_inputs.OPTIONS if given.get(name)), "")
     if file_option and given.get("cwd"):
-        raise ValueError(f"sent files arrive in a private working directory: give either `{file_option}` or `cwd`")
+        raise ValueError(f"sent files arrive in a scratch directory: pass either `{file_option}` or `cwd`")
     checked = {"umask": current_umask(), **parent_field(), **submission.checked(given)}
     if not file_option:
         checked["submit_dir"] = current_directory()

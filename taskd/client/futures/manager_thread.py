@@ -305,7 +305,7 @@ class ManagerThread:
         if why.reason not in ("NoHandler", "NoMatchingNode"):
             self._last_warning = ""
             return
-        warning = f"taskd: task {short_id(task_id)} waits: {why.text}"
+        warning = f"taskd: task {short_id(task_id)} is waiting: {why.text}"
         if warning != self._last_warning:
             self._last_warning = warning
             logging.getLogger("taskd").warning(warning)

@@ -85,7 +85,9 @@ class OwnModules:
                 outside[name] = changed_ns
             elif changed_ns > self._sent_ns and name not in self._edited:
                 self._edited.add(name)
-                text = f"taskd: the module {name} has changed since this Executor sent the project: make a new Executor"
+                text = (
+                    f"taskd: the module {name} has changed since this Executor sent the project: create a new Executor"
+                )
                 logging.getLogger("taskd").warning(text)
         return outside
 
@@ -153,7 +155,9 @@ def pack(names: Iterable[str]) -> bytes:
     for name in sorted({name.partition(".")[0] for name in (*names, *ALWAYS)}):
         spec = importlib.util.find_spec(name)
         if spec is None:
-            raise ModuleNotFoundError(f"the module {name!r} cannot be sent, because it is not found here", name=name)
+            raise ModuleNotFoundError(
+                f"the module {name!r} cannot be sent, because it was not found on this machine", name=name
+            )
         for location in map(os.path.abspath, spec.submodule_search_locations or [str(spec.origin)]):
             root, basename = os.path.split(location)
             is_named_after_module = basename.partition(".")[0] == name
@@ -202,5 +206,5 @@ def _check_size(paths: Iterable[str]) -> None:
         largest = ", ".join(f"{path} ({size >> 20} MiB)" for size, path in sizes[:LARGEST_SHOWN])
         raise TooLarge(
             f"your modules have more than {BYTES_MAX >> 20} MiB of files, the largest are {largest}. "
-            "Name the packages that your functions need: Executor(ship=['package']), or none: ship=False"
+            "List the packages that your functions need: Executor(ship=['package']), or none: ship=False"
         )

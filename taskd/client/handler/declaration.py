@@ -62,7 +62,7 @@ class Retry(Exception):
 
     after_s: float | None = None
 
-    def __init__(self, message: str = "the handler has asked for a retry", *, after: Duration | None = None) -> None:
+    def __init__(self, message: str = "the handler requested a retry", *, after: Duration | None = None) -> None:
         super().__init__(message)
         if isinstance(after, str):
             after = retry_after_s(after, time.time())
@@ -174,7 +174,7 @@ class Current(msgspec.Struct, frozen=True):
         try:
             return _secrets.get()[name]
         except KeyError:
-            raise LookupError(f"the task has no secret {name!r}: name it in its `secrets`") from None
+            raise LookupError(f"the task has no secret {name!r}: add it to its `secrets`") from None
 
 
 def take_progress() -> Iterator[tuple[str, tuple[float | None, str]]]:
@@ -214,7 +214,7 @@ def current() -> Current:
         ask = _running.get()
     except LookupError:
         raise LookupError(
-            "no task is running here; in a thread of your own call current() before the thread starts, and in a test "
+            "no task is running here; in your own thread, call current() before the thread starts, and in a test "
             "use taskd.testing.as_task"
         ) from None
     return ask()
@@ -350,7 +350,7 @@ def _checked_retry_on(name: str, retry_on: object) -> tuple[type[BaseException],
 def _checked_queue(type: str, queue: str) -> str:
     is_valid = isinstance(queue, str) and 0 < len(queue) <= 255 and queue.isprintable()
     if not is_valid:
-        raise HandlerError(f"{type}: {queue!r} cannot be the name of a queue")
+        raise HandlerError(f"{type}: {queue!r} is not a valid queue name")
     return queue
 
 
@@ -480,7 +480,7 @@ def around_calls(hook: Hook) -> Hook:
     """
     is_generator: bool = inspect.isgeneratorfunction(hook)
     if not is_generator:
-        raise HandlerError("a hook must be a plain `def` with one `yield`, without @contextmanager")
+        raise HandlerError("a hook must be a regular `def` with one `yield`, without @contextmanager")
     hooks[_origin(hook)] = contextlib.contextmanager(hook)
     return hook
 

@@ -171,7 +171,7 @@ def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -
         marker = type(declared.default).__name__
         raise UnusableHint(
             f"`{name}: {written} = {marker}(...)` cannot be used: FastAPI does not call a handler, so the function "
-            f"would get the {marker} object itself. Give a plain default, or get the value inside the function"
+            f"would get the {marker} object itself. Use a regular default, or get the value inside the function"
         )
     if is_pydantic_field(declared.default):
         raise UnusableHint(

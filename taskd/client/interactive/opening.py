@@ -60,7 +60,7 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
     try:
         end = StreamEnd(paths.files_socket(transport.path), request_head(answer["stream"], "client"))
     except OSError as error:
-        raise StreamBroken(f"the daemon's socket for files does not answer: {error}") from None
+        raise StreamBroken(f"the daemon's file server is not responding: {error}") from None
     try:
         end.send_json(FrameKind.OPEN, **request)
         (kind, content), *rest = _first_frames(end)
@@ -114,7 +114,7 @@ def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
         end.flush()
         if frames := end.receive():
             return frames
-    raise StreamBroken(end.refusal or "the task's machine does not answer")
+    raise StreamBroken(end.refusal or "the task's machine is not responding")
 
 
 def wait_for(readers: list[int], writers: list[int], timeout_s: float | None = None) -> set[int]:

@@ -98,7 +98,7 @@ class PortForwarder:
                     self._warn_if_new(f"waiting until a program of the task's user listens on port {self._port}")
                 elif pause_s == PAUSE_S_MAX:
                     self._warn_if_new(
-                        "the task does not listen on its port yet: write {port} where its command takes one"
+                        "the task is not listening on its port yet: write {port} where its command takes one"
                     )
             except TaskdError as error:
                 if not (isinstance(error, ApiError) and error.status == 409):  # The task just finished.
@@ -115,7 +115,9 @@ class PortForwarder:
                 ForwardedConnection(stream, connection).run()
         except StreamRefused as error:
             port = self._port or "{port}"
-            self._warn_if_new(f"the task's port does not answer ({error.message}): it must listen on {LOOPBACK}:{port}")
+            self._warn_if_new(
+                f"the task's port is not responding ({error.message}): it must listen on {LOOPBACK}:{port}"
+            )
         except TaskdError as error:
             self._warn_if_new(f"a connection cannot be forwarded: {error.message}")
         finally:

@@ -145,7 +145,7 @@ def _read(path: Path, kind: type[_Content]) -> _Content:
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except ValueError as error:
-        raise InvalidRequest(f"{path} is damaged ({error}): create that conda environment again") from None
+        raise InvalidRequest(f"{path} is corrupt ({error}): create that conda environment again") from None
 
 
 def is_base(prefix: Path) -> bool:

@@ -105,7 +105,7 @@ def why_unreadable(project: Project) -> str:
             "Activate Poetry's environment, or list the packages below [project], or in a requirements.txt"
         )
     if is_only_for_uv(metadata):
-        return f"{manifest} has no table [project], so it needs a lock file: type `uv lock`"
+        return f"{manifest} has no [project] table, so it needs a lock file: run `uv lock`"
     return ""
 
 

@@ -208,7 +208,7 @@ def _refuse_other_targets(project: Project) -> None:
         if names := sorted(_OTHER_TARGETS & set(uv_settings(file).get("pip", ()))):
             raise InvalidRequest(
                 f"with `pip.{names[0]}` in {file}, uv would not install for the task's own Python: "
-                "remove it, and give it to `uv pip` as an option where you need it"
+                "remove it, and pass it to `uv pip` as an option where you need it"
             )
 
 

@@ -169,7 +169,7 @@ def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, fits_work
     if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
         raise InvalidRequest(
             f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
-            "workers: submit from one of them, or type `conda deactivate` and list the packages in "
+            "workers: submit from one of them, or run `conda deactivate` and list the packages in "
             "requirements.txt"
         )
 

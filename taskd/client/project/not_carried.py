@@ -37,7 +37,7 @@ REASON_CHARS_MAX = 400
 MISSING_NAMED_MAX = 10
 PYPI = "https://pypi.org/simple"
 _UNREAD_LISTS = {
-    "Pipfile": "type `pipenv shell` first",
+    "Pipfile": "run `pipenv shell` first",
     "setup.py": "write the line `-e .` into requirements.txt",
 }
 _UNREAD_TABLES = {  # of a pyproject.toml, by tool
@@ -48,7 +48,7 @@ _UNREAD_TABLES = {  # of a pyproject.toml, by tool
 }
 _UNUSED_VARIABLES = {
     "PIP_CONSTRAINT": "set UV_CONSTRAINT instead",
-    "UV_ENV_FILE": "give the task these variables with --env or --secret",
+    "UV_ENV_FILE": "pass these variables to the task with --env or --secret",
 }
 _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")  # options of a requirements.txt
 # Prefixes of the uv settings that change what is built.
@@ -82,7 +82,10 @@ def missing_variables(package_list: str, variables: Collection[str]) -> Iterator
     """
     for name in dict.fromkeys(VARIABLE.findall(package_list)):
         if name not in variables:
-            text = f"a URL in the project's requirements uses ${{{name}}}, which the task lacks: add --secret {name}"
+            text = (
+                f"a URL in the project's requirements uses ${{{name}}}, which the task does not have: "
+                f"add --secret {name}"
+            )
             yield ProjectNote(text, is_repeated=True)
 
 
@@ -253,7 +256,7 @@ def _unread_lists(project: Project, local: LocalEnvironment) -> Iterator[Project
         content = file.read_bytes()
         name = _conda_name(content, project)
         create = f"conda env create -n {name} -f {shlex.quote(os.path.relpath(file))}"
-        text = f"{file.name} is not read. For its packages, first type `{create}` and `conda activate {name}`"
+        text = f"{file.name} is not read. For its packages, first run `{create}` and `conda activate {name}`"
         yield ProjectNote(text, is_repeated=project.manifest is None, cause=content)
     if local.gives_packages:
         return
@@ -339,7 +342,7 @@ def _pip_indexes(project: Project, local: LocalEnvironment) -> list[str]:
             elif project.manifest.name == REQUIREMENTS:
                 advice = f"write `{option} {plain_url(url)}` into {REQUIREMENTS}"
             else:
-                advice = f"name it in [[tool.uv.index]] of {PYPROJECT}"
+                advice = f"add it to [[tool.uv.index]] of {PYPROJECT}"
             return [
                 f"{plain_url(url)} from {source} is not used, because only pip reads that. If you need it, {advice}"
             ]

@@ -134,7 +134,7 @@ class PythonChooser:
         why = "with a wheelhouse they download nothing" if pythons else "uv cannot download such a version"
         raise InvalidRequest(
             f"the project needs Python {wanted or self._project.requires_python}. The workers have {have}, and {why}: "
-            "install it on a worker, use a conda environment, or change what the project asks for"
+            "install it on a worker, use a conda environment, or change what the project requires"
         )
 
 

@@ -47,7 +47,7 @@ def with_repository(project: Project, named: Iterable[str], words: Iterable[str]
     except InvalidRequest as error:
         reason = error.message
     except OSError as error:
-        reason = f"{error.filename} cannot be read. Leave it out in .taskdignore"
+        reason = f"{error.filename} cannot be read. Exclude it in .taskdignore"
     else:
         return whole, []
     text = f"only {root} is sent, not the git repository around it: {reason}"
@@ -61,7 +61,7 @@ def _check_rest(top: Path, root: Path, named: Collection[Path]) -> None:
     rules = IgnoreRules.above(str(top), is_named=False, lists_untracked=False)
     if not _is_reached(root, top, rules):
         raise InvalidRequest("the repository ignores this directory")
-    advice = "Name large directories with --data, or leave them out in .taskdignore"
+    advice = "Pass large directories to --data, or exclude them in .taskdignore"
     total_bytes = 0
     for count, size_bytes in enumerate(_sizes_in(top, top, rules, {root, *named}), 1):
         total_bytes += size_bytes
@@ -109,5 +109,5 @@ def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collectio
             os.close(os.open(path, os.O_RDONLY))  # Raises if the file cannot be read.
         elif stat.S_ISLNK(status.st_mode) and leads_out(path.relative_to(top).as_posix(), path.readlink().as_posix()):
             raise InvalidRequest(
-                f"the link {path} leads out of the repository. Name it with --data, or leave it out in .taskdignore"
+                f"the symlink {path} points outside the repository. Pass it to --data, or exclude it in .taskdignore"
             )

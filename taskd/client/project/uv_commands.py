@@ -132,7 +132,7 @@ def resolve(
     arguments = [*inputs, *([] if target.wheelhouse or target.only_wheels else ["--refresh"])]
     arguments += [f"--index={url}" for url in extra_indexes]
     requirements = more if inputs else [*option_lines(project), *more]
-    source = project.manifest if inputs else "what the project needs"
+    source = project.manifest if inputs else "the project's dependencies"
     what = f"{source} cannot be resolved"
     return _compile(project, requirements, arguments, lists, target, what, are_indexes_equal=bool(extra_indexes))
 
@@ -158,7 +158,7 @@ def require_build_tools(project: Project, requirements: Sequence[str], target: T
         _compile(project, requirements, arguments=(), lists={}, target=target, what="")
     except UvFailed as error:
         tools = ", ".join(dict.fromkeys(requirements))
-        raise UvFailed(_lack_in_wheelhouse(f"what builds the project ({tools})", target), error.output) from None
+        raise UvFailed(_lack_in_wheelhouse(f"the project's build tools ({tools})", target), error.output) from None
 
 
 def built_version(project: Project, package: Path) -> str:
@@ -188,7 +188,9 @@ def can_download(project: Project, python: str) -> bool:
 
 
 def _lack_in_wheelhouse(what: str, target: Target) -> str:
-    return f"{target.wheelhouse} lacks {what} for Python {target.python} on Linux: add the wheels with `pip download`"
+    return (
+        f"{target.wheelhouse} is missing {what} for Python {target.python} on Linux: add the wheels with `pip download`"
+    )
 
 
 def _options_for(target: Target) -> list[str]:

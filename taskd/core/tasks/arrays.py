@@ -162,7 +162,7 @@ class Entries:
             paths = [fill_item(template, number, item) for template in self._send_paths]
         for path in paths:
             if path not in self._archive_by_path:
-                raise ValueError(f"entry {number} needs {path[:NAME_CHARS_MAX]!r}, which is in no archive")
+                raise ValueError(f"task {number} needs {path[:NAME_CHARS_MAX]!r}, which is not in any archive")
         return tuple(dict.fromkeys(self._archive_by_path[path] for path in paths))
 
     @cached_property

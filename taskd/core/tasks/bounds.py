@@ -48,7 +48,7 @@ def check_spec_size(spec: TaskSpec, spec_bytes: bytes) -> None:
     """Raise TooLarge if the encoded spec exceeds its size limit."""
     bytes_max = SPEC_BYTES_MAX if spec.array is None else ARRAY_SPEC_BYTES_MAX
     if len(spec_bytes) > bytes_max:
-        raise TooLarge(f"the task takes {len(spec_bytes)} bytes; {bytes_max} are allowed")
+        raise TooLarge(f"the task is too large: {len(spec_bytes)} bytes (the limit is {bytes_max})")
 
 
 # -- Reports -----------------------------------------------------------------------------------------------------------
@@ -89,14 +89,14 @@ def _valid_time_utc(time_utc: float) -> float:
 def _substitute_report(data: bytes) -> bytes | None:
     """Return a replacement for an oversized or unreadable report, or None if the report is acceptable."""
     if len(data) > REPORT_BYTES_MAX:
-        text = f"the report of the attempt takes {len(data)} bytes; {REPORT_BYTES_MAX} are allowed"
+        text = f"the attempt's report is too large: {len(data)} bytes (the limit is {REPORT_BYTES_MAX})"
         return encode(Report(error=ErrorInfo("ResultTooLarge", text)))
     report = decode_report(data)
     if report is UNREADABLE_REPORT:
         return encode(report)
     result = report.result
     if len(result) > RESULT_BYTES_MAX:
-        text = f"the result takes {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
+        text = f"the result is too large: {len(result)} bytes of JSON (the limit is {RESULT_BYTES_MAX})"
     elif len(result) > RESULT_DEPTH_MAX and _is_too_deep(result):
         text = f"the result has more than {RESULT_DEPTH_MAX} levels of lists and objects"
     else:

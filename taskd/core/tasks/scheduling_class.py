@@ -59,7 +59,7 @@ class SchedulingClass:
     """What a set of tasks share for placement: type, resources, label constraints, queue, owner and limits."""
 
     __slots__ = (
-        "caps",
+        "blockers",
         "constraints",
         "has_deadline",
         "has_needs",
@@ -68,10 +68,10 @@ class SchedulingClass:
         "is_exclusive",
         "is_exec",
         "is_notify",
+        "is_preemptible",
         "kinds",
         "last_placements",
         "limits",
-        "may_give_way",
         "mean_s",
         "needs",
         "needs_gpus",
@@ -80,7 +80,7 @@ class SchedulingClass:
         "placements",
         "queue",
         "runs_once",
-        "takes_share",
+        "takes_cpu_share",
         "type",
     )
 

@@ -680,7 +680,7 @@ _decode_report = msgspec.msgpack.Decoder(Report).decode
 NO_REPORT = Report()
 # The error type in the report that a worker creates after a reboot. That report has no output.
 WORKER_RESTARTED = "WorkerRestarted"
-UNREADABLE_REPORT = Report(error=ErrorInfo("UnreadableReport", "the report of the attempt is damaged"))
+UNREADABLE_REPORT = Report(error=ErrorInfo("UnreadableReport", "the attempt's report is corrupt"))
 
 
 def decode_report(data: bytes) -> Report:

@@ -40,7 +40,7 @@ class Backups:
     async def parts(self) -> AsyncIterator[bytes]:
         """Yield the backup file in chunks. Raises Conflict, DiskFull or StoreError, but only before the first chunk."""
         if self._is_busy:
-            raise Conflict("another backup is still running: wait until it has finished")
+            raise Conflict("another backup is still running: wait for it to finish")
         needed_bytes = self._store.size_bytes() + self._free_min_bytes
         if self._store.free_bytes() < needed_bytes:
             raise DiskFull(
@@ -98,7 +98,7 @@ class Backups:
                 umask=0o077,
             )
         except OSError as error:
-            raise StoreError(f"the process that makes a backup cannot be started: {error}") from error
+            raise StoreError(f"cannot start the backup process: {error}") from error
         with process:
             try:
                 answer, _ = await asyncio.to_thread(process.communicate)
@@ -106,9 +106,7 @@ class Backups:
                 process.kill()
         if process.returncode:
             kind = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
-            raise self._store.record_if_damage(
-                kind(f"the backup could not be made: {answer.decode(errors='replace').strip()}")
-            )
+            raise self._store.record_if_damage(kind(f"backup failed: {answer.decode(errors='replace').strip()}"))
         return msgspec.json.decode(answer, type=Snapshot)
 
 

@@ -57,7 +57,7 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
     database = state_dir / "scheduler" / DATABASE
     with contextlib.suppress(PermissionError):  # StateDirectory reports a permission error below.
         if not database.exists():  # Check before locking, which would create an empty state directory.
-            raise ConfigError(f"{database} does not exist: name the directory of the scheduler with --state-dir")
+            raise ConfigError(f"{database} does not exist: specify the scheduler's directory with --state-dir")
     try:
         state = StateDirectory(state_dir, ["scheduler"])
     except AlreadyRunning:

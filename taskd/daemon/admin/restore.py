@@ -56,13 +56,13 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         identity = known_identity(state, time.time())
         if is_there and not is_forced:
             raise Conflict(
-                f"{directory} holds a scheduler's state: with --force it is moved aside and replaced by the backup"
+                f"{directory} already holds a scheduler's state: pass --force to move it aside and restore the backup"
             )
         may_replace_node = is_new_node or is_forced
         if identity is not None and identity.node_id != manifest.node_id and not may_replace_node:
             raise Conflict(
-                f"{directory} belongs to node {identity.node_id}, and the backup to node {manifest.node_id}: "
-                "restore it into another directory, or with --new-node, or replace the node with --force"
+                f"{directory} belongs to node {identity.node_id}, but the backup belongs to node {manifest.node_id}: "
+                "restore it into another directory, or pass --new-node, or replace the node with --force"
             )
         copy = _copy(source, directory)
         try:
@@ -72,7 +72,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
             expect_other_database(directory)
         except OSError as error:
             copy.unlink(missing_ok=True)
-            raise StoreError(f"{error.filename or copy} cannot be put in place: {error.strerror}") from None
+            raise StoreError(f"cannot move {error.filename or copy} into place: {error.strerror}") from None
         record_cluster(directory, manifest.cluster)
         node_id = 0 if is_new_node else manifest.node_id
         write_identity(state, None if is_new_node else Identity(node_id, manifest.made))
@@ -85,9 +85,9 @@ def require_key(path: Path) -> None:
     keys = load_keys(path)
     if keys is None or not isinstance(keys.current, SchedulerKey):
         raise Conflict(
-            f"there is no scheduler key in {path}, and a backup contains none. Without it no worker could join. "
-            "First type `taskd key import` and paste it. If it is lost, start and stop the scheduler once: "
-            "it creates a new key, which all other machines have to import"
+            f"there is no scheduler key in {path}, and backups do not include it. Workers cannot join without it. Run "
+            "`taskd key import` first and paste the key. If the key is lost, "
+            "start and stop the scheduler once to create a new one, then import it on all other machines"
         )
 
 
@@ -96,15 +96,17 @@ def not_restored(directory: Path, config: Config) -> list[str]:
     missing = []
     if (cluster := recorded_cluster(directory)) != config.node.cluster:
         missing.append(
-            f"the backup belongs to the cluster {cluster!r}, and [node] cluster is {config.node.cluster!r}: "
-            "change the setting, or the scheduler refuses to start and prints how to rename the cluster"
+            f"the backup belongs to the cluster {cluster!r}, but [node] cluster is {config.node.cluster!r}: "
+            "change the setting, or the scheduler will refuse to start and explain how to rename the cluster"
         )
     if not any(directory.glob("files/*")):
-        missing.append("files of tasks are not in a backup: add schedules with --send again, and repeat such tasks")
+        missing.append("backups do not include task files: re-add schedules and resubmit tasks that use --send")
     if config.api.listen and not tokens_path(config).exists():
-        missing.append(f"{tokens_path(config)} is missing: copy it back, or make new tokens with `taskd token create`")
+        missing.append(
+            f"{tokens_path(config)} is missing: copy it back, or create new tokens with `taskd token create`"
+        )
     if config.api.listen and not config.api.certificate and not key_path(config).with_name(CERTIFICATE_NAME).exists():
-        missing.append("the HTTPS certificate will be new: other machines need new access files")
+        missing.append("a new HTTPS certificate will be generated: other machines need new access files")
     return missing
 
 
@@ -120,7 +122,7 @@ def _copy(source: BackupFile, directory: Path) -> Path:
     except BaseException as error:
         copy.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            raise StoreError(f"{copy} cannot be written: {error.strerror}") from None
+            raise StoreError(f"cannot write {copy}: {error.strerror}") from None
         raise
     return copy
 

@@ -129,7 +129,7 @@ class Calls:
         except BaseException as error:
             asked.end(is_whole=False)
             if isinstance(error, TimeoutError):
-                raise Unavailable(f"node {node_id} did not answer") from None
+                raise Unavailable(f"node {node_id} did not respond") from None
             raise
         if isinstance(first, msg.Response) and not first.last:
             return ApiResponse(first.status, first.content_type, stream=asked)
@@ -194,7 +194,7 @@ class Calls:
             case msg.Abandon(is_caller=True) if incoming is not None:
                 self._inbox.cancel(incoming)
             case msg.Abandon(is_caller=False) if asked is not None:
-                asked.parts.put_nowait(BrokenOff(f"node {node_id} stopped in the middle of its answer"))
+                asked.parts.put_nowait(BrokenOff(f"node {node_id} aborted its response"))
             case msg.Response() if asked is not None and not asked.has_started:
                 asked.has_started = True
                 asked.parts.put_nowait(message)
@@ -206,7 +206,7 @@ class Calls:
         asked.waiting_bytes += len(message.body)
         if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
             self._release(node_id, message.call, is_whole=False)
-            asked.parts.put_nowait(Unavailable(f"node {node_id} sent more than was asked for"))
+            asked.parts.put_nowait(Unavailable(f"node {node_id} sent more than was requested"))
             return
         if message.body:
             asked.parts.put_nowait(message.body)
@@ -217,7 +217,7 @@ class Calls:
         """Fail all calls to and from a disconnected peer."""
         for (peer, _), asked in self._outgoing.items():
             if peer == node_id:
-                asked.parts.put_nowait(PeerLost(f"the connection to node {node_id} is gone"))
+                asked.parts.put_nowait(PeerLost(f"the connection to node {node_id} was lost"))
         self._inbox.peer_down(node_id)
 
     # -- Incoming calls ------------------------------------------------------------------------------------------------

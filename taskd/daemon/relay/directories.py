@@ -36,7 +36,7 @@ async def ask(calls: Calls, worker: int, query: DirectoryQuery) -> bytes:
 async def answer(request: ApiRequest, directories: DirectoryAnswers | None) -> ApiResponse:
     """Handle a directory query from the leader. Raises Forbidden, NotFound, Unavailable."""
     if request.origin != "scheduler":  # The leader checked the owner. A worker could claim any owner.
-        raise Forbidden("only a scheduler may ask for the directories of tasks")
+        raise Forbidden("only a scheduler may request task directories")
     if directories is None:
         raise NotFound("this node is not a worker")
     body = await directories.answer(_decode_query(request.body))

@@ -57,7 +57,9 @@ class Inbox:
         if request.call in calls:
             return None  # A call ID must not be reused, so there is no way to respond.
         if len(calls) >= CALLS_PER_PEER_MAX or self.open >= CALLS_MAX:
-            whose = f"{len(calls)} calls of this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls of other nodes"
+            whose = (
+                f"{len(calls)} calls from this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls from other nodes"
+            )
             self._refuse(node_id, request.call, Overloaded(f"{whose} are in progress"))
             return None
         incoming = Incoming(node_id, request)
@@ -100,11 +102,11 @@ class Inbox:
         if incoming.size_bytes > BODY_BYTES_MAX:
             return TooLarge(f"a relayed body is limited to {BODY_BYTES_MAX} bytes")
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:
-            return Overloaded("this node's pending requests are too large together", advice="try again later")
+            return Overloaded("this node's pending requests exceed the total size limit", advice="try again later")
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
             age_s = asyncio.get_running_loop().time() - oldest.started_at
-            full = Overloaded("the pending requests are too large together", advice="try again later")
+            full = Overloaded("the pending requests exceed the total size limit", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full
             self._give_up(oldest, full)

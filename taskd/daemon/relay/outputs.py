@@ -76,7 +76,7 @@ async def read_answer(response: ApiResponse) -> AsyncIterator[tuple[int, bytes]]
                     await asyncio.sleep(0)
             part = await anext(response.stream, None) if response.stream is not None else None
     except EOFError as error:
-        raise Unavailable(f"the worker's answer cannot be read: {error}") from None
+        raise Unavailable(f"the worker's response cannot be read: {error}") from None
     finally:
         if response.stream is not None:
             await close_stream(response.stream)
@@ -87,6 +87,6 @@ def error_of(response: ApiResponse) -> TaskdError:
     try:
         body = read_error(response.body).error
     except msgspec.DecodeError:
-        return Unavailable(f"another node answered with status {response.status}")
+        return Unavailable(f"another node responded with status {response.status}")
     kind = NotFound if response.status == 404 else Unavailable
     return kind(body.message, advice=body.advice)

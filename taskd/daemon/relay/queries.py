@@ -23,7 +23,7 @@ async def ask_node(calls: Calls, node_id: int, path: str, query: msgspec.Struct)
             async for part in response.stream:
                 body += part
                 if len(body) > ANSWER_BYTES_MAX:
-                    raise Unavailable("its answer is too long")
+                    raise Unavailable("its response is too long")
         finally:
             await close_stream(response.stream)
     if response.status != 200:

@@ -30,7 +30,7 @@ DEADLOCK_S = 15.0
 NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
-_NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the log of the worker")
+_NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the worker's log")
 # The text and the advice for each symptom of a StalledTask.
 SYMPTOMS = {
     "not_sent": _NOT_STARTED,
@@ -39,8 +39,9 @@ SYMPTOMS = {
     "returned": ("tasks of {owner} cannot start here", "remove the cause; taskd keeps trying"),
     "store_full": (
         "the file store cannot take results of {owner}",
-        "the workers keep them, and start no further task with --fetch for this user. To make room, the user can fetch "
-        "finished results and type `taskd clean ID`, and an administrator can look at `taskd cluster files`",
+        "the workers keep them, and start no further task with --fetch for this user. To free space, "
+        "the user can fetch "
+        "finished results and run `taskd clean ID`, and an administrator can check `taskd cluster files`",
     ),
 }
 
@@ -279,7 +280,7 @@ def _overdue_copies(leader: Leader) -> Iterator[Found]:
     """Report `resume` tasks that have no recent snapshot, one problem per worker and owner."""
     tasks = {(it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.with_copy_problems()}
     for (node_id, owner), task in tasks.items():
-        text = f"a task of {owner} with --resume has no recent copy, so its work would be lost with this machine"
+        text = f"a task of {owner} with --resume has no recent snapshot, so its work would be lost with this machine"
         advice = (
             "free some space if it is low. Otherwise let the program write scratch files to $TMPDIR, or send data with "
             f"--data. See also: taskd show {id_text(task.id)}"
@@ -298,7 +299,9 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
             text = (
                 f"a task of {owner} waits for this drained worker, the only one with the newest state of its directory"
             )
-            advice = f"taskd node resume {worker.name}. If the worker stays offline, the task starts from its last copy"
+            advice = (
+                f"taskd node resume {worker.name}. If the worker stays offline, the task starts from its last snapshot"
+            )
             yield worker.node_id, Problem("no_snapshot", text, advice, subject=f"{owner}, waiting", owner=owner)
 
 
@@ -310,7 +313,7 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
     for failing in leader.failing_workers.listed():
         text = f"{'tasks of a sweep' if failing.is_sweep else 'calls'} of {failing.owner} fail here"
         if failing.succeeds_elsewhere:
-            text += ", and succeed on other workers"
+            text += ", but succeed on other workers"
         advice = (
             f"see the error: taskd show {id_text(failing.last_task)}. "
             "This problem clears when a probe succeeds there. "

@@ -49,12 +49,12 @@ from taskd.util.formats.sizes import format_size
 from taskd.version import VERSION
 from taskd.worker.runner.supervisor_client import SupervisorClient
 
-NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas requires one"
-NO_COPY = "new tasks are refused: min_replicas requires a copy, and the database has no synchronous_standby_names"
+NO_STANDBY = "new tasks are refused: no standby keeps a replica, and min_replicas requires one"
+NO_COPY = "new tasks are refused: min_replicas requires a replica, but the database has no synchronous_standby_names"
 SCHEMAS_REMEMBERED = 1000  # Cached schema validity checks; each schema is up to 64 KiB.
 OFFER_POLL_S = 0.01
 NO_ROOM = "the scheduler's disk is full: free some space"
-NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
+NO_DATABASE = "the schedulers' database is not responding: see `taskd store check URL`"
 
 
 class _Link(msgspec.Struct, frozen=True):

@@ -49,17 +49,15 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         shell = self._shell
         info = shell.node.info
-        build = InfoMetricFamily("taskd_build", "The running program.")
+        build = InfoMetricFamily("taskd_build", "Build information.")
         build.add_metric([], {"version": VERSION, "roles": ",".join(info.roles), "node": str(info.node_id)})
         yield build
         is_leader = shell.leads
         yield GaugeMetricFamily("taskd_is_leader", "Whether this node leads.", value=is_leader)
         epoch = shell.term.epoch if shell.term is not None else 0
         yield GaugeMetricFamily("taskd_leader_epoch", "Epoch of the leader that this node follows.", value=epoch)
-        yield CounterMetricFamily(
-            "taskd_peer_reconnects", "Connections that were opened again.", value=self._reconnects()
-        )
-        yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
+        yield CounterMetricFamily("taskd_peer_reconnects", "Reconnections to peers.", value=self._reconnects())
+        yield _histogram("taskd_event_loop_lag_seconds", "Event loop lag.", shell.loop_lag)
         yield _with_samples(
             GaugeMetricFamily(
                 "taskd_clock_offset_seconds", "Offset of each peer's clock from this node's.", labels=["node"]
@@ -85,7 +83,7 @@ class NodeCollector(Collector):
         shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
         yield self._by_type(submitted, stats.submitted.items())
-        finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
+        finished = CounterMetricFamily("Tasks finished.", "Tasks ended.", labels=["type", "queue", "outcome"])
         ends = (
             ((type, queue, _outcome_label(state, outcome)), count)
             for (type, queue, state, outcome), count in stats.finished.items()
@@ -95,7 +93,7 @@ class NodeCollector(Collector):
         yield _with_samples(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
         yield CounterMetricFamily(
-            "taskd_stale_results_rejected", "Results of attempts that had already ended.", value=stats.late_results
+            "taskd_stale_results_rejected", "Results of attempts that had already finished.", value=stats.late_results
         )
         yield CounterMetricFamily("taskd_leader_changes", "Times this node took over.", value=stats.leader_changes)
         yield _histogram("taskd_task_wait_seconds", "From submission to the first dispatch.", stats.wait)
@@ -103,7 +101,7 @@ class NodeCollector(Collector):
         yield _histogram("taskd_commit_seconds", "How long commits took.", shell.commit_seconds)
         if shell.store is not None and not shell.store.is_shared:
             yield GaugeMetricFamily("taskd_store_bytes", "Size of the database.", value=shell.store.size_bytes())
-        text = "Whether this scheduler holds everything that the leader does."
+        text = "Whether this scheduler is in sync with the leader."
         yield GaugeMetricFamily("taskd_in_sync", text, value=scheduler.is_in_sync)
         if is_leader:
             yield from self._task_and_worker_metrics(scheduler)
@@ -147,7 +145,7 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily("taskd_durability", "Whether accepted tasks are on two disks.", value=is_replicated)
         standbys = scheduler.standbys(monotonic())
         count = sum(1 for standby in standbys if standby.stage == "in_sync")
-        yield GaugeMetricFamily("taskd_standbys_in_sync", "Standbys that hold everything.", value=count)
+        yield GaugeMetricFamily("taskd_standbys_in_sync", "Standbys in sync with the leader.", value=count)
         rows = {standby.node_id: scheduler.nodes.get(standby.node_id) for standby in standbys}
         names = {node_id: (row.name if row is not None else str(node_id),) for node_id, row in rows.items()}
         commits = GaugeMetricFamily("taskd_replication_lag_commits", "How far a standby is behind.", labels=["node"])

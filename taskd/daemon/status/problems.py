@@ -134,7 +134,7 @@ class ProblemList:
             return list(check())
         except Exception as error:
             if not self._has_bug:
-                log_bug("a check for problems has failed: please report it", error)
+                log_bug("a problem check failed: please report it", error)
             self._has_bug = True
             return []
 

@@ -25,11 +25,11 @@ AWAY_S = 86_400.0  # Disconnected machines are shown for a day.
 # This text reveals no task types or constraints.
 UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
-    "waiting": ("Dependency", "they wait for other tasks"),
+    "waiting": ("Dependency", "they are waiting for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
-    "retrying": ("Backoff", "they will be tried again after a pause"),
+    "retrying": ("Backoff", "they will be retried after a delay"),
     "deferred": ("MayStillRun", "their commands may still run on an unreachable worker"),
-    "to_come": ("Entries", "their sweep runs only some of its tasks at once"),
+    "to_come": ("Entries", "their sweep runs only some of its tasks at a time"),
 }
 
 

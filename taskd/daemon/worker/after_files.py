@@ -91,7 +91,9 @@ async def _search_copy(copy: SnapshotFilesView, archives: ArchiveAccess, on_byte
     """Read a snapshot's index, and find the files that match the task's `fetch` patterns."""
     with await _open(copy.index, archives, on_bytes) as index:
         if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
-            raise TooLarge("a task has not returned its files, and its copy has too many: use `taskd fetch` and --send")
+            raise TooLarge(
+                "a task did not return its files, and its snapshot has too many: use `taskd fetch` and --send"
+            )
         return await asyncio.to_thread(CopiedResults, index, copy.directory, copy.fetch)
 
 

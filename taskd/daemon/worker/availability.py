@@ -52,7 +52,7 @@ class Availability:
         try:
             self._pause = _decode(read_private(path) or "null")
         except (ConfigError, msgspec.DecodeError) as error:
-            log("warning", "the file of the last pause cannot be read", path=path, reason=str(error))
+            log("warning", "cannot read the pause file", path=path, reason=str(error))
 
     def apply_to(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
         """Return the offer, with zero slots and a reason if this worker is currently unavailable.

@@ -93,7 +93,7 @@ class ResumePlanner:
     ) -> Planned:
         if directory is not None and use is not None:
             if may_be_damaged(directory, use):
-                why = ", because this machine has restarted without a clean stop"
+                why = ", because this machine restarted without a clean stop"
                 if not state.snapshots:
                     return _from_beginning(state, why)
                 if _has_space_for(state.snapshots[0], use):
@@ -101,7 +101,9 @@ class ResumePlanner:
                         return await self._from_copy(state, state.snapshots[0], why)
             return await self._in_directory(state, directory, use)
         if not state.snapshots:
-            return _from_beginning(state, ", because there is no copy of its directory" if state.directories else "")
+            return _from_beginning(
+                state, ", because there is no snapshot of its directory" if state.directories else ""
+            )
         return await self._from_newest_available_copy(state)
 
     async def _from_newest_available_copy(self, state: Checkpoint) -> Planned:
@@ -113,7 +115,7 @@ class ResumePlanner:
                 return await self._from_copy(state, copy, why)
             except NotFound as error:
                 errors.append(error)
-            why = ", because no scheduler has the newest copy"
+            why = ", because no scheduler has the newest snapshot"
         raise NotFound(errors[0].problem, advice="to start afresh, submit the task again")
 
     async def _find_directory(
@@ -128,7 +130,7 @@ class ResumePlanner:
         try:
             uses = await asyncio.wait_for(self._supervisor.last_uses(query), STATES_S_MAX)
         except TimeoutError:
-            raise Unavailable("the task supervisor does not answer") from None
+            raise Unavailable("the task supervisor is not responding") from None
         for directory, use in zip([*state.directories, None], uses, strict=True):
             if use is not None:
                 return directory, use
@@ -136,7 +138,7 @@ class ResumePlanner:
 
     async def _in_directory(self, state: Checkpoint, directory: UsedDirectoryView, use: LastUse) -> Planned:
         """Plan to continue in a directory that is still on this worker."""
-        text = f"{ORIGIN_START} continues in the directory that the task has left on this worker"
+        text = f"{ORIGIN_START} continues in the directory that the task left on this worker"
         # How long a lost attempt kept working after its newest snapshot.
         uncopied_s = min(max(0.0, use.until_utc - directory.snapshotted), MOMENT_MAX) if directory.lost else 0.0
         plan = ResumePlan(
@@ -155,7 +157,7 @@ class ResumePlanner:
 
     async def _from_copy(self, state: Checkpoint, copy: SnapshotView, why: str) -> Planned:
         """Plan to restore a snapshot, and open its archives. `reason` is appended to the user-facing message."""
-        text = f"{ORIGIN_START} continues from the copy of {format_instant(copy.taken)}{why}"
+        text = f"{ORIGIN_START} continues from the snapshot of {format_instant(copy.taken)}{why}"
         plan = ResumePlan(state.chain, "copy", text, index=copy.index, packs=copy.packs)
         return plan, await self._open([copy.index, *copy.packs])
 

@@ -114,7 +114,7 @@ class Evictor:
             try:
                 await self._evict_if_needed(assigned, requests, list(for_archives))
             except OSError as error:
-                log("error", "old files of tasks cannot be deleted", reason=str(error))
+                log("error", "cannot evict stored task files", reason=str(error))
             for is_done in for_archives.values():
                 is_done.set()
             with contextlib.suppress(TimeoutError):
@@ -191,7 +191,7 @@ class Evictor:
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
             needs = [*needs, content.disk.minimum]
-        return evict(items, content.disk, needs, content.passing), "their room is needed"
+        return evict(items, content.disk, needs, content.passing), "their space is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
         """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S."""
@@ -208,7 +208,7 @@ class Evictor:
             await asyncio.to_thread(self._remove_archives, archives)
         for kind, count in Counter(item.kind for item in items).items():
             size = format_size(sum(item.usage.size_bytes for item in items if item.kind == kind))
-            log("info", "stored files are deleted", kind=kind, count=count, size=size, reason=reason)
+            log("info", "evicted stored files", kind=kind, count=count, size=size, reason=reason)
 
     def _remove_archives(self, names: list[str]) -> None:
         """Blocking. Raises OSError."""

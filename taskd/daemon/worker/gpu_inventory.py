@@ -22,13 +22,11 @@ MODEL_CHARS_MAX = 64
 PROGRAMS_NAMED_MAX = 5
 BEING_CHECKED = "still being checked"
 OUT_OF_ORDER = "out of order (see `taskd status`)"
-_UNKNOWN_ADVICE = (
-    "type `nvidia-smi` on that machine. If it hangs or fails too, repair the driver or restart the machine"
-)
+_UNKNOWN_ADVICE = "run `nvidia-smi` on that machine. If it hangs or fails too, repair the driver or restart the machine"
 _MISSING_ADVICE = (
     "see why with `sudo dmesg`. To do without that GPU, list the others in [worker] gpus, and restart the worker"
 )
-_MIG_ADVICE = 'list its instances with `nvidia-smi -L`, and name them in the settings: [worker] gpus = ["MIG-…"]'
+_MIG_ADVICE = 'list its instances with `nvidia-smi -L`, and specify them in the settings: [worker] gpus = ["MIG-…"]'
 
 GpuSetting = float | tuple[str, ...]  # [worker] gpus
 
@@ -180,12 +178,12 @@ class GpuInventory:
             return None
         first_name = next(other for other in self.names if _find(other, (gpu,)))
         if first_name != name:
-            text = f"the settings name one GPU twice, as {first_name} and as {name}"
+            text = f"the settings list one GPU twice, as {first_name} and as {name}"
             return Problem("gpu", text, "remove one of these names from [worker] gpus", name)
         if gpu.is_in_mig_mode:
             return Problem("gpu", f"GPU {name} is in MIG mode, so no task gets it as a whole", _MIG_ADVICE, name)
         if gpu.compute_mode == "Prohibited":
-            advice = f"type `sudo nvidia-smi -i {gpu.index} -c DEFAULT`, or list only the other GPUs in [worker] gpus"
+            advice = f"run `sudo nvidia-smi -i {gpu.index} -c DEFAULT`, or list only the other GPUs in [worker] gpus"
             return Problem("gpu", f"GPU {name} is in the compute mode Prohibited, so no task gets it", advice, name)
         return None
 

@@ -267,7 +267,7 @@ def _check_disks(directories: list[str], margin: int) -> Problem | None:
 
 def _hanging_disk(directory: str) -> Problem:
     advice = f"check the disk or its server: findmnt -T {shlex.quote(directory)}; sudo dmesg | tail"
-    return Problem("disk", f"the disk of {directory} does not answer", advice, directory)
+    return Problem("disk", f"the disk of {directory} is not responding", advice, directory)
 
 
 def _why_not_started(attempt: AttemptEnded) -> str:

@@ -245,7 +245,7 @@ class Registrations:
         type_count = sum(len(it.declaration.types) for it in registered.values())
         if len(registered) > SERVICES_MAX or type_count > SERVICE_TYPES_MAX or len(text) >= FILE_CHARS_MAX:
             raise Conflict(
-                f"a worker can have {SERVICES_MAX} registrations with {SERVICE_TYPES_MAX} types together",
+                f"a worker can have {SERVICES_MAX} registrations with {SERVICE_TYPES_MAX} types in total",
                 advice="deregister those that are no longer needed",
             )
         try:

@@ -66,7 +66,7 @@ class _Installation:
             with contextlib.suppress(OSError):  # No thread could be started.
                 self.finding = check.result()
         elif monotonic() - self._started_at > HANGS_S:
-            self.finding = _Finding("its disk does not answer")
+            self.finding = _Finding("its disk is not responding")
 
 
 class Software:
@@ -137,7 +137,7 @@ class Software:
             return begin
         given = self._offered.get(spec.software)
         if given is None:
-            return error_info(MACHINE_ERROR, f"this worker does not have the software {spec.software!r} any more")
+            return error_info(MACHINE_ERROR, f"this worker no longer has the software {spec.software!r}")
         if isinstance(given, str):
             finding = self._installations[spec.software].finding
             kind = "VIRTUAL_ENV" if finding is not None and finding.is_venv else "CONDA_PREFIX"

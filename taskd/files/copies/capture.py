@@ -141,7 +141,7 @@ class DirectoryCapture:
         self._index.packs = chunks.packs
         data = msgspec.msgpack.encode(self._index)
         if len(data) > INDEX_BYTES_MAX:
-            raise TaskdError("the list of its files is too large")
+            raise TaskdError("its file list is too large")
         name = store.put(len(data), lambda file: file.write(data))
         chunks.on_copy_complete()
         return StoredCopy(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))

@@ -82,7 +82,7 @@ class CopiedResults:
         start = archive.tell()
         for offset, pack, chunk in self._index.chunks_of(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
-                raise ProtocolError("the copy is damaged: a part of a file is invalid")
+                raise ProtocolError("the snapshot is damaged: a chunk of a file is invalid")
             self._chunks_by_pack[pack].append((start + offset, chunk))
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
@@ -174,15 +174,15 @@ class _CopiedTree:
         for top in self._history.tops:
             if target.startswith(top + b"/"):
                 return target.removeprefix(top)
-        raise OSError(errno.ENOENT, "it leads out of the copy")
+        raise OSError(errno.ENOENT, "it points outside the snapshot")
 
     def _look_up(self, path: str) -> TreeNode:
         """Return the node at a path. Lookups are limited, because a few symlinks can produce billions of paths."""
         self._lookups_left -= 1
         if self._lookups_left < 0:
-            raise ProtocolError("the links in the copy lead to too many files: use a narrower pattern")
+            raise ProtocolError("the links in the snapshot lead to too many files: use a narrower pattern")
         if path not in self.nodes:
-            raise OSError(errno.ENOENT, "its target is not in the copy")
+            raise OSError(errno.ENOENT, "its target is not in the snapshot")
         return self.nodes[path]
 
 

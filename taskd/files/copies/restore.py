@@ -49,7 +49,7 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
         elif stat.S_IFMT(node.mode) in _WITHOUT_CONTENT:
             os.mknod(path, stat.S_IFMT(node.mode))
         elif not node.is_file:
-            raise ProtocolError(f"the copy has {os.fsdecode(name)!r}, which is not a file, a directory or a link")
+            raise ProtocolError(f"the snapshot has {os.fsdecode(name)!r}, which is not a file, a directory or a link")
         elif node.is_sent:
             sent.restore(name)
         elif (first := first_paths.setdefault((node.inode, node.content), path)) != path:

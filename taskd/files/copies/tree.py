@@ -75,7 +75,7 @@ def read_chunks(path: bytes, size: int, start: int = 0) -> Iterator[tuple[bytes,
                 continue
             data = os.pread(descriptor, end - offset, offset)
             if len(data) < end - offset:
-                raise OSError(errno.ESTALE, "the file became shorter while it was being read", os.fsdecode(path))
+                raise OSError(errno.ESTALE, "the file shrank while it was being read", os.fsdecode(path))
             yield digest_of(data), data
     finally:
         os.close(descriptor)

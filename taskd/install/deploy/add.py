@@ -34,7 +34,7 @@ _COLUMNS = ("MACHINE", "PROCESSOR", "LIBC", "PYTHON", "SYSTEMD", "SUDO", "CLOCK"
 _RESOURCES = {"cpus": "CPU", "gpus": "GPU"}
 _TRUST = (
     'Set task_user = "self" on {names}? Tasks that are submitted on workers can then run there too. '
-    "But such a task can read the scheduler key, so whoever has the worker key can then get the scheduler key"
+    "But such a task can read the scheduler key, so anyone with the worker key can then get the scheduler key"
 )
 
 
@@ -59,12 +59,12 @@ class Addition:
             advice = "To start a cluster on this machine: taskd install --role scheduler,worker --now"
             if error.details.get("exit_code") != NO_DAEMON_EXIT_CODE:
                 raise
-            raise ConfigError(f"no daemon answers on this machine\n{advice}") from None
+            raise ConfigError(f"no daemon is responding on this machine\n{advice}") from None
         leader = next((node for node in self._nodes if node["is_leader"]), None)
         if leader is not None and leader["version"] != VERSION:
-            raise ConfigError(f"the cluster runs taskd {leader['version']}: first type `taskd node upgrade`")
+            raise ConfigError(f"the cluster runs taskd {leader['version']}: first run `taskd node upgrade`")
         if connected_node(self._nodes, here.node_name, "scheduler") is None and not join:
-            raise ConfigError("no scheduler runs on this machine: type the command on one that has a scheduler")
+            raise ConfigError("no scheduler runs on this machine: run the command on one that has a scheduler")
         self._program = Program()
         self._settings = _settings_of(here)
         self._keys: dict[str, str] = {}  # by role
@@ -114,7 +114,7 @@ class Addition:
         colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
         if shared and colleagues:
             command = socket_group.command_to_add(colleagues)
-            self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, type there: {command}")
+            self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, run there: {command}")
 
     # -- Planning ------------------------------------------------------------------------------------------------------
 
@@ -125,13 +125,13 @@ class Addition:
         """
         if names[machine.node_name] > 1:
             raise MachineFailed(
-                f"its name {machine.node_name} is already used by this machine, or by another one that you have added. "
-                "Always name a machine in the same way, or rename one with `sudo hostnamectl set-hostname NAME`"
+                f"its name {machine.node_name} is already used by this machine, or by another one that you added. "
+                "Always refer to a machine by the same name, or rename one with `sudo hostnamectl set-hostname NAME`"
             )
         if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
             raise MachineFailed("it has a scheduler. If it may hold the scheduler key, add --role scheduler,worker")
         for role in set(machine.roles) - set(self._roles):
-            advice = f"To remove it, type there: taskd uninstall --role {role}"
+            advice = f"To remove it, run there: taskd uninstall --role {role}"
             self._console.warn(f"{machine.label} keeps its {role}. {advice}")
         machine.check_fit(self._program)
         self._bundles[machine] = machine.bundle_for(self._program)
@@ -237,7 +237,7 @@ class Addition:
         if not all(nodes.values()):
             addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
             raise MachineFailed(
-                f"it has not joined through {addresses}. Open that port in the firewall, or name another address "
+                f"it has not joined through {addresses}. Open that port in the firewall, or specify another address "
                 f"with --join\n{machine.last_log_lines()}".strip()
             )
         parts = []

@@ -96,6 +96,6 @@ def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
     if cause:
         text = (
             f"it needs {what}, which uv cannot download on this machine. "
-            f"Connect it to the internet, or name a mirror with `{setting}` in /etc/uv/uv.toml"
+            f"Connect it to the internet, or configure a mirror with `{setting}` in /etc/uv/uv.toml"
         )
         raise MachineFailed("\n".join([text, *cause.strip().splitlines()[:_ERROR_LINES_MAX]]))

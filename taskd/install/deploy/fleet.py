@@ -128,7 +128,7 @@ class Fleet:
         """Prompt for one sudo password, listing the machines that get it. Raises MachineFailed without a terminal."""
         names = ", ".join(machine.label for machine in machines)
         if not self.console.is_interactive:
-            advice = "type the command at a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
+            advice = "run the command in a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
             raise MachineFailed(f"sudo needs a password on {names}: {advice}")
         password = self.console.ask_password(f"Password for sudo on {names}")
         for machine in machines:

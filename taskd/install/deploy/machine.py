@@ -106,7 +106,7 @@ class ManagedMachine:
     def check_installed(self) -> None:
         """Raise MachineFailed if the machine has no service."""
         if not self.roles:
-            raise MachineFailed(f"taskd is not installed there: type `taskd node add {self.label}`, or `node remove`")
+            raise MachineFailed(f"taskd is not installed there: run `taskd node add {self.label}`, or `node remove`")
 
     def check_fit(self, program: Program) -> None:
         """Raise MachineFailed if the program cannot be installed as this machine's service."""
@@ -114,7 +114,7 @@ class ManagedMachine:
         if facts.system != "Linux":
             raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
         if facts.systemd < SYSTEMD_MIN:
-            raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there by hand")
+            raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there manually")
         if self.has_own_program:
             version = self.shell.run(f"{shlex.join(self.program)} --version").split()[-1]
             if version != VERSION:

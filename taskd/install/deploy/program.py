@@ -34,7 +34,7 @@ from taskd.version import VERSION
 
 DISTRIBUTION = "taskd-cluster"
 USE_THE_EXECUTABLE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
-_BY_HAND = "install taskd there by hand, as docs/how-to/install.md shows"
+_BY_HAND = "install taskd there manually, as docs/how-to/install.md describes"
 
 # The directory is renamed into place only once it is complete. `Program.unpack_script` sets the variables.
 _UNPACK = """
@@ -99,13 +99,14 @@ class Program:
         if machine.architecture not in bundle.PROCESSORS:
             processors = " and ".join(bundle.PROCESSORS)
             raise MachineFailed(
-                f"its processor is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
+                f"its architecture is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
             )
         if _version_numbers(machine.glibc) < _version_numbers(bundle.GLIBC_MIN):
             raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_BY_HAND}")
         if is_self_contained():
             raise MachineFailed(
-                f"this executable needs the processor {platform.machine()} and glibc {glibc}: build it on the oldest "
+                f"this executable needs the architecture {platform.machine()} and glibc {glibc}: "
+                "build it on the oldest "
                 "system, or install taskd here with `uv tool install .`, which serves all machines"
             )
         return machine.architecture
@@ -176,7 +177,7 @@ def _files_of_folder() -> Iterator[tuple[str, Path]]:
     folder = Path(sys.executable).resolve().parent
     libraries = Path(getattr(sys, "_MEIPASS", "")).resolve()
     if libraries.parent != folder:
-        raise ConfigError("a service cannot run from the single file: use the same program as a folder, taskd-folder")
+        raise ConfigError("a service cannot run from the single file: use the directory build instead, taskd-folder")
     yield "taskd", Path(sys.executable)
     yield from _files_below(libraries, libraries.name)
 
@@ -223,7 +224,7 @@ def _distributions() -> dict[str, importlib.metadata.Distribution]:
             if applies and needed not in wanted:
                 wanted.append(needed)
     if DISTRIBUTION not in found:
-        raise ConfigError("this taskd is not installed, so it cannot be copied: type `uv tool install .` first")
+        raise ConfigError("this taskd is not installed, so it cannot be copied: run `uv tool install .` first")
     return found
 
 

@@ -23,7 +23,7 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
     nodes = list_nodes(here)
     staying = [node for node in nodes if node["name"] not in names.values()]
     if not any(node["replication"] in ("leading", "in_sync") for node in staying):
-        raise ConfigError("no other scheduler has a copy of all tasks yet: see `taskd status`, and try again")
+        raise ConfigError("no other scheduler has a replica of all tasks yet: see `taskd status`, and try again")
     fleet.connect(names)
 
     def uninstall(machine: ManagedMachine) -> None:
@@ -31,11 +31,11 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
         worker = connected_node(nodes, names[machine.label], "worker")
         if "worker" in machine.roles:
             fleet.console.warn(
-                f"{machine.label}: the directories of its tasks are deleted, and all but the end of their output"
+                f"{machine.label}: its task directories are deleted, along with all but the tail of their output"
             )
         if worker is not None:
             if worker["running"]:
-                fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")
+                fleet.console.say(f"{machine.label}: waiting for its tasks to finish: {worker['running']}")
             here.taskd("node", "drain", str(worker["node_id"]), _REASON, "--wait", timeout_s=None)
         if machine.program:
             machine.taskd("uninstall", "--role", ",".join(ROLES), "--purge")
@@ -66,7 +66,7 @@ def _find(text: str) -> tuple[str, str]:
         if text in (destination, added.name):
             return destination, added.name
     raise ConfigError(
-        f"{text} was not added from here. Type `taskd uninstall` on that machine, then `taskd node forget {text}`"
+        f"{text} was not added from here. Run `taskd uninstall` on that machine, then `taskd node forget {text}`"
     )
 
 
@@ -84,6 +84,6 @@ def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None
             if node["name"] == name:
                 fleet.here.taskd("node", "forget", str(node["node_id"]))
     except MachineFailed as error:
-        fleet.failures[destination] = MachineFailed(f"{error.message}\nLater, type: taskd node forget {name}")
+        fleet.failures[destination] = MachineFailed(f"{error.message}\nLater, run: taskd node forget {name}")
     else:
         fleet.console.say(f"{destination} is removed")

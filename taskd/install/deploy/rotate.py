@@ -62,7 +62,7 @@ def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
     if fleet.failures:
         fleet.console.warn(
             f"the old key is still accepted, until {format_instant(keys.until_utc)}. "
-            "Type the command again when all machines are back, or revoke the old key now with --grace 0"
+            "Run the command again when all machines are back, or revoke the old key now with --grace 0"
         )
         return False
     _end_grace(here)  # Do this machine last, because its key file records whether a rotation is complete.

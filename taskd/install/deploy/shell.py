@@ -78,14 +78,14 @@ class MachineShell:
             # The local machine is trusted, and its node list can exceed the limit.
             done = _run(words, stdin, timeout_s, ANSWER_BYTES_MAX if self.destination else None)
         except subprocess.TimeoutExpired:
-            raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
+            raise MachineFailed(f"a command did not finish within {timeout_s:.0f} s") from None
         except FileNotFoundError:
             raise MachineFailed(f"{words[0]} is not installed on this machine: install it") from None
         errors = done.stderr.decode(errors="replace")
         if done.returncode == SSH_FAILED and self.destination:
             raise _unreachable(self.destination, errors)
         if done.returncode != 0:
-            problem = _last_lines(errors) or f"a command ended with exit code {done.returncode}"
+            problem = _last_lines(errors) or f"a command exited with code {done.returncode}"
             raise MachineFailed(problem, details={"exit_code": done.returncode})
         return done.stdout.decode(errors="replace")
 
@@ -126,7 +126,7 @@ def _run(
                     else:
                         selector.unregister(key.fileobj)
                 if bytes_max is not None and len(output) + len(errors) > bytes_max:
-                    raise MachineFailed(f"it has answered with more than {format_size(bytes_max)}: check that machine")
+                    raise MachineFailed(f"it responded with more than {format_size(bytes_max)}: check that machine")
             return subprocess.CompletedProcess(words, process.wait(left_s()), bytes(output), bytes(errors))
         except BaseException:
             process.kill()
@@ -152,7 +152,7 @@ def _unreachable(destination: str, errors: str) -> Unreachable:
         return Unreachable(f"its ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True)
     if "Permission denied" in errors:
         return Unreachable(f"ssh cannot log in without a password: run `ssh-copy-id {destination}`", needs_user=True)
-    return Unreachable(_last_lines(errors) or "the connection has ended")
+    return Unreachable(_last_lines(errors) or "the connection was closed")
 
 
 def _last_lines(text: str) -> str:

@@ -20,7 +20,7 @@ from taskd.install.deploy.shell import MachineFailed, Unreachable
 from taskd.version import VERSION
 
 RETURN_TIMEOUT_S = 90.0
-NOT_UPGRADED = "no daemon was restarted. Correct this, and type the command again"
+NOT_UPGRADED = "no daemon was restarted. Fix this, and run the command again"
 
 
 def upgrade_machines(fleet: Fleet) -> None:
@@ -85,7 +85,7 @@ def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list
         if inventory[destination] in connected or not isinstance(error, Unreachable):
             raise ConfigError(NOT_UPGRADED)
     for destination, error in fleet.failures.items():
-        fleet.failures[destination] = Unreachable(f"{error.message}\nWhen it is back, type `taskd node upgrade` again")
+        fleet.failures[destination] = Unreachable(f"{error.message}\nWhen it is back, run `taskd node upgrade` again")
 
 
 def _is_current(machine: ManagedMachine, program: Program, nodes: list[Node]) -> bool:

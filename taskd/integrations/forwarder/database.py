@@ -52,7 +52,9 @@ def _explained(error: Exception, url: str) -> TaskdError:
         case asyncpg.UndefinedTableError() | asyncpg.UndefinedColumnError():
             return ConfigError(f"the database has no table for tasks yet: {create}")
         case asyncpg.InsufficientPrivilegeError():
-            return ConfigError(f"{text}: connect as the role taskd-forward, or give this role its rights: {create}")
+            return ConfigError(
+                f"{text}: connect as the role taskd-forward, or grant this role the required privileges: {create}"
+            )
         case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in text:
             return ConfigError(f"{text}: {create}")
         case asyncpg.InvalidAuthorizationSpecificationError():
@@ -60,5 +62,5 @@ def _explained(error: Exception, url: str) -> TaskdError:
         case asyncpg.InvalidCatalogNameError():
             return ConfigError(f"{text}: `psql --list` shows all databases")
         case ValueError():
-            return ConfigError(f"{text}. Example of a URL: {FORWARD_URL_EXAMPLE}")
-    return Unavailable(f"the database does not answer: {text}")
+            return ConfigError(f"{text}. Example URL: {FORWARD_URL_EXAMPLE}")
+    return Unavailable(f"the database is not responding: {text}")

@@ -101,7 +101,7 @@ class Forwarder:
                         was_awaiting_replication = is_awaiting_replication
                         is_awaiting_replication = not await self._forward(database)
                         if is_awaiting_replication and not was_awaiting_replication:
-                            self._log("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
+                            self._log("tasks are on one disk only, so their rows are kept: see `taskd cluster status`")
                         if not is_working:
                             self._log(f"forwarding tasks of these types: {', '.join(self._types)}")
                             is_working = True
@@ -111,7 +111,7 @@ class Forwarder:
                 raise
             except TaskdError as error:
                 if is_working or error.message != last_error:
-                    self._log(f"{error.message.rstrip('.')}; trying again until it works")
+                    self._log(f"{error.message.rstrip('.')}; retrying")
                 is_working = False
                 last_error = error.message
             await asyncio.sleep(AGAIN_S)
@@ -145,7 +145,7 @@ class Forwarder:
             return await self._why_invalid(row)
         name = task.type
         if not self._is_allowed_type(name):
-            return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
+            return f"tasks of type {name} are not forwarded: start `taskd forward` with --type {name}"
         # A task that sets PATH could make a handler run other programs.
         sets_environment = task.env or task.cwd or task.secrets
         if sets_environment and name not in BUILT_IN:
@@ -154,7 +154,7 @@ class Forwarder:
             return "notify is not forwarded: submit a task that sends the message, with `after`"
         created_ms = row["id"].int >> 80  # The first 48 bits of a UUIDv7 are its timestamp.
         if created_ms / 1000 < time.time() - self._max_age_s:
-            return "older than --max-age, so taskd may have run it and forgotten it"
+            return "older than --max-age, so taskd may already have run and purged it"
         return ""
 
     def _is_allowed_type(self, task_type: str) -> bool:
@@ -175,11 +175,11 @@ class Forwarder:
             if not _is_about_a_task(error):
                 raise
             return _reason_of(error)
-        return "the task needs a newer version of taskd than `taskd forward` has"
+        return "the task requires a newer version of `taskd forward`"
 
     async def _refuse(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
         await database.execute(_REFUSE, [row["id"] for row in rows], reason)
-        self._log(f"refused tasks: {len(rows)}, from {rows[0]['id']} on: {reason}")
+        self._log(f"rejected tasks: {len(rows)}, starting at {rows[0]['id']}: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
         """Submit these tasks and delete their rows. Return False if rows are kept until their tasks are replicated.

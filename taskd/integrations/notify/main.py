@@ -27,7 +27,7 @@ ANSWER_S_MAX = 60.0  # With Apprise's default of 4 s, a slow server would receiv
 # Failure causes, keyed by a pattern that matches Apprise's log.
 CAUSES = {
     r"Connection refused": "the connection was refused",
-    r"timed out": "the server did not answer in time. If it is only slow, it may still have received the message",
+    r"timed out": "the server did not respond in time. If it is only slow, it may still have received the message",
     r"Name or service not known|name resolution": "the host name is unknown on this worker",
     r"Network is unreachable|No route to host": "this worker cannot reach the server",
     r"CERTIFICATE_VERIFY_FAILED": "the server's certificate is not trusted",
@@ -105,5 +105,5 @@ def _cause(records: list[logging.LogRecord]) -> str:
         if re.search(pattern, text):
             return cause
     if status := _STATUS.search(text):
-        return f"the server answered with the status {status[1]}"
+        return f"the server responded with status {status[1]}"
     return "the server did not accept it. To see why, try the address with: apprise -vv -b test ADDRESS"

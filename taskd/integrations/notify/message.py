@@ -144,7 +144,7 @@ def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: 
     else:
         which = "--owner me"
         look = f"taskd list {which}"
-    commands = [f"Look: {look}"]
+    commands = [f"Details: {look}"]
     if len(tasks) == 1 and tasks[0].files:
         commands.append(f"Get the files: taskd fetch {which}")
     selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)

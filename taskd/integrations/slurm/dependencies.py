@@ -9,10 +9,10 @@ from taskd.integrations.slurm.job_ids import job_id
 # Maps each Slurm dependency type to its prefix in a task's `after` field.
 PREFIXES = {"afterok": "", "afterany": "any:", "afternotok": "failed:"}
 _ADVICE = {
-    "after": "write afterany to wait for the end of that job, or --begin for a time",
-    "aftercorr": "write afterok to wait for the whole array, or afterok:JOB_INDEX for one entry",
+    "after": "use afterany to wait for that job to finish, or --begin for a start time",
+    "aftercorr": "use afterok to wait for the whole array, or afterok:JOB_INDEX for one array task",
 }
-_FORMS = "write afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
+_FORMS = "use afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
 
 
 class JobDependencies(NamedTuple):
@@ -29,7 +29,7 @@ class JobDependencies(NamedTuple):
 def dependencies(text: str) -> JobDependencies:
     """Parse a --dependency value such as `afterok:12:13,singleton`. Raises ValueError."""
     if "?" in text:
-        raise ValueError("a job waits for all its dependencies: join them by commas instead of ?")
+        raise ValueError("a job waits for all its dependencies: separate them with commas instead of ?")
     after: list[str] = []
     is_singleton = False
     prefix = PREFIXES["afterany"]  # A bare job number uses the preceding dependency type, or this default.

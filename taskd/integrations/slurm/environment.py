@@ -107,6 +107,6 @@ def of_options(options: GivenOptions, resources: ResourceRequest) -> dict[str, s
     try:
         variables["SLURM_SUBMIT_DIR"] = os.getcwd()
     except FileNotFoundError:
-        raise InvalidRequest("the current directory has been removed: change to another one") from None
+        raise InvalidRequest("the current directory was removed: change to another directory") from None
     variables["SLURM_SUBMIT_HOST"] = os.uname().nodename
     return variables

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 CLAUSES_MAX = 24
-_ADVICE = "write labels, joined by & or |, such as ssd&(a100|h100)"
+_ADVICE = "specify labels joined by & or |, such as ssd&(a100|h100)"
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
 
 # A condition in conjunctive normal form: a machine needs at least one label from each clause.

@@ -64,7 +64,7 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
             result = wait_for_result(transport, task_id)
         except (KeyboardInterrupt, BrokenPipeError):
             transport.request(endpoints.cancel_once(task_id))
-            print(f"srun: job {job_number} is cancelled", file=sys.stderr, flush=True)
+            print(f"srun: job {job_number} was cancelled", file=sys.stderr, flush=True)
             raise
 
     has_failed_by_itself = result["state"] == "failed" and result["exit_code"]
@@ -105,7 +105,7 @@ def _read_input() -> bytes:
         return b""
     data = sys.stdin.buffer.read(INPUT_BYTES_MAX + 1)
     if len(data) > INPUT_BYTES_MAX:
-        raise InvalidRequest("the standard input is larger than 16 MiB: put it into a file, and write --input=FILE")
+        raise InvalidRequest("the standard input is larger than 16 MiB: save it to a file and pass --input=FILE")
     return data
 
 
@@ -127,7 +127,7 @@ def _print_output(transport: Transport, task_id: str, job_number: int, *, is_qui
     for part in follow_output(transport, task_id, list(files), silence_s=SILENCE_S):
         if part is not None:
             if part.missing:
-                job_submission.warn("srun", f"{part.missing:,} bytes of output are missing: write --output=FILE")
+                job_submission.warn("srun", f"{part.missing:,} bytes of output are missing: pass --output=FILE")
                 is_complete = False
             files[part.stream].write(part.data)
             files[part.stream].flush()

@@ -40,10 +40,10 @@ def _generic_resource(text: str) -> GenericResource:
     models = parts[:-1] if amount else parts
     are_names_valid = all(re.fullmatch(r"\w(?:[\w.-]*\w)?", word, re.ASCII) for word in (name, *models))
     if len(models) > 1 or not are_names_valid:
-        raise ValueError("write a count, with a type if needed, such as --gpus=2 or --gres=gpu:a100:2")
+        raise ValueError("specify a count and an optional type, such as --gpus=2 or --gres=gpu:a100:2")
     count = int(amount[1]) * _SUFFIXES[amount[2]] if amount else 1
     if count > AMOUNT_MAX:
-        raise ValueError(f"write a count of at most {AMOUNT_MAX}. Disk space cannot be reserved, so remove that")
+        raise ValueError(f"specify a count of at most {AMOUNT_MAX}. Disk space cannot be reserved, so omit it")
     model = models[0] if models else ""
     return GenericResource(name, model, count)
 
@@ -83,7 +83,7 @@ def gpu_binding(text: str) -> GpuBinding:
     numbers: list[int] = []
     for item in items:
         if item is None or kind not in ("map_gpu", "mask_gpu"):
-            raise ValueError("write none, closest, per_task:N, single:N, map_gpu:LIST or mask_gpu:LIST")
+            raise ValueError("use none, closest, per_task:N, single:N, map_gpu:LIST or mask_gpu:LIST")
         digits, repeats = item.groups(default="1")
         is_hexadecimal = kind == "mask_gpu" or not digits.isdecimal()
         number = int(digits, 16 if is_hexadecimal else 10)

@@ -24,7 +24,7 @@ class ScriptHeader(NamedTuple):
 def read_header(script: str) -> ScriptHeader:
     """Parse the lines before the script's first command. Raises InvalidRequest."""
     if not script.startswith("#!"):
-        raise InvalidRequest("this is not a batch script: begin it with the line #!/bin/bash")
+        raise InvalidRequest("this is not a batch script: start it with the line #!/bin/bash")
     if "\r\n" in script:
         raise InvalidRequest("the script has DOS line breaks: convert it with dos2unix")
     words: list[str] = []
@@ -37,9 +37,9 @@ def read_header(script: str) -> ScriptHeader:
             words += _words(line.removeprefix(directive), number)
     options, others = SBATCH.parse(words)
     if others[:1] in (["hetjob"], ["packjob"]):
-        raise InvalidRequest("heterogeneous jobs are not supported: submit each part as a job of its own")
+        raise InvalidRequest("heterogeneous jobs are not supported: submit each part as a separate job")
     if others:
-        advice = "write each option as --name=value, and begin a comment with #"
+        advice = "write each option as --name=value, and start comments with #"
         raise InvalidRequest(f"{others[0]!r} in an #SBATCH line is not an option: {advice}")
     return ScriptHeader(options, foreign)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from itertools import groupby
 
 HOSTS_MAX = 65_536
-_ADVICE = "write names and ranges, such as lab[1-4,7],big"
+_ADVICE = "specify names and ranges, such as lab[1-4,7],big"
 
 
 def expand(text: str) -> list[str]:
@@ -44,7 +44,7 @@ def _numbers(text: str) -> list[str]:
 
 def _check_count(count: int) -> None:
     if count > HOSTS_MAX:
-        raise ValueError(f"name at most {HOSTS_MAX:,} hosts")
+        raise ValueError(f"specify at most {HOSTS_MAX:,} hosts")
 
 
 def compress(hosts: Iterable[str]) -> str:

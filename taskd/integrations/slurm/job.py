@@ -88,7 +88,7 @@ def _run(tmpdir: str) -> int:
         opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
     except OSError as error:
         _fail(
-            f"{error.filename} cannot be written by {_user_name()}, the user of this job: {error.strerror}",
+            f"{error.filename} cannot be written by {_user_name()}, the job's user: {error.strerror}",
             status=1,
             error_file=2,
         )
@@ -98,7 +98,7 @@ def _run(tmpdir: str) -> int:
     try:
         files[0] = os.open(source, os.O_RDONLY)
     except OSError as error:
-        _fail(f"the file of --input cannot be read: {source}: {error.strerror}", status=1, error_file=error_file)
+        _fail(f"cannot read the --input file: {source}: {error.strerror}", status=1, error_file=error_file)
     _set_limits(job.limits)
     try:
         pid = spawn([script, *job.arguments], [(os.POSIX_SPAWN_DUP2, file, stream) for stream, file in files.items()])

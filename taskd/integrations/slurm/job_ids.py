@@ -28,7 +28,7 @@ def job_id(text: str) -> JobId:
     """Parse one job ID, with optional array indexes and step. Raises ValueError."""
     found = re.fullmatch(r"([0-9]{1,10})(?:_([0-9]+|\[.+\]|\*))?(?:\.(\w+))?", text.strip())
     if found is None or not 0 < int(found[1]) <= NUMBER_MAX:
-        raise ValueError(f"Invalid job id specified: {text}. Write the number that sbatch has printed")
+        raise ValueError(f"Invalid job id specified: {text}. Use the number that sbatch printed")
     indexes = None if found[2] in (None, "*") else frozenset(values.array_indexes(found[2]).indexes)
     return JobId(int(found[1]), indexes, found[3] or "")
 

@@ -85,12 +85,14 @@ def _check_one_machine(options: GivenOptions) -> None:
     """Raise InvalidRequest if Slurm would spread a job with these options over several machines."""
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
-        raise InvalidRequest("--ntasks is above --ntasks-per-node, but a job has one machine: give only one of them")
+        raise InvalidRequest("--ntasks exceeds --ntasks-per-node, but a job runs on one machine: pass only one of them")
     # Slurm allocates all listed machines, unless the options allow only one.
     hosts = options.get(opt.NODELIST) or ()
     allows_only_one = opt.NODES in options or options.get(opt.NTASKS) == 1
     if len(hosts) > 1 and not allows_only_one:
-        raise InvalidRequest("--nodelist names several machines, but a job has one: add --nodes=1 to use any of them")
+        raise InvalidRequest(
+            "--nodelist lists several machines, but a job runs on one: add --nodes=1 to use any of them"
+        )
 
 
 def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
@@ -114,7 +116,7 @@ def _host_constraints(options: GivenOptions) -> list[str]:
     """
     wanted = list(_in_parts(options.get(opt.NODELIST) or ()))
     if len(wanted) > 1:
-        raise InvalidRequest("--nodelist names too many machines: give them a label, and write --constraint=LABEL")
+        raise InvalidRequest("--nodelist lists too many machines: give them a label and pass --constraint=LABEL")
     excluded = _in_parts(options.get(opt.EXCLUDE) or ())
     return [*(f"node in {hosts}" for hosts in wanted), *(f"node not in {hosts}" for hosts in excluded)]
 
@@ -139,7 +141,7 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
         # Slurm's deadline is for finishing the job; taskd's is for starting it, in seconds from now.
         fields["deadline"] = deadline_utc - (options.get(opt.TIME) or 0) - time.time()
         if fields["deadline"] <= 0:
-            raise InvalidRequest("the job cannot end before its --deadline: extend the deadline, or shorten --time")
+            raise InvalidRequest("the job cannot finish before its --deadline: extend the deadline, or shorten --time")
     if dependencies := options.get(opt.DEPENDENCY):
         fields["after"] = dependencies.after
         if dependencies.is_singleton:  # The name is hashed because limit names are visible to all users.
@@ -214,7 +216,7 @@ def check_machines(transport: Transport, task: Json, command: str, other_way: Ca
     if explanation["reason"] != "NoMatchingNode":
         return
     if explanation["nodes"] and all(node["ever"] is False for node in explanation["nodes"]):
-        advice = "Ask for less, or see what the machines have: sinfo -N -o '%N %c %m %G %f'"
+        advice = "Request fewer resources, or see what the machines have: sinfo -N -o '%N %c %m %G %f'"
         raise InvalidRequest(f"Requested node configuration is not available: {explanation['text']}. {advice}")
     warn(command, f"the job has to wait: {explanation['text']}")
 
@@ -227,7 +229,7 @@ def _explain_plan(transport: Transport, task: Json) -> Json:
         if error.status == 404 and task.get("after"):
             place = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
             _, _, unknown = task["after"][place].rpartition(":")
-            raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all") from None
+            raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all jobs") from None
         raise
     return explanation
 

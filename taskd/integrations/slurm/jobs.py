@@ -131,7 +131,7 @@ def _parse_states(text: str) -> set[JobState]:
     by_name = {name: state for state in _ALL_STATES for name in state}
     for name in values.words(text):
         if name.upper() not in by_name:
-            raise ValueError(f"{name} is not a job state: write states such as PENDING, RUNNING and FAILED, or all")
+            raise ValueError(f"{name} is not a job state: use states such as PENDING, RUNNING and FAILED, or all")
     return {by_name[name] for name in values.words(text.upper())}
 
 
@@ -162,7 +162,7 @@ def account_option(variable: str = "") -> Option[list[str]]:
 
 
 def qos_option(variable: str = "") -> Option[list[str]]:
-    return list_option("qos", "q", "values of --qos", variable=variable)
+    return list_option("qos", "q", "--qos values", variable=variable)
 
 
 def hosts_option(short: str) -> Option[list[str]]:

@@ -27,7 +27,7 @@ def login_environment() -> dict[str, str]:
                 check=True,
             )
         except (OSError, subprocess.SubprocessError) as error:
-            sys.exit(f"taskd: the login shell {shell} has failed ({error}): correct your profile, or use --export=ALL")
+            sys.exit(f"taskd: the login shell {shell} failed ({error}): fix your profile, or use --export=ALL")
         pairs = (os.fsdecode(assignment).partition("=") for assignment in file.read().split(b"\0"))
         return {name: value for name, _, value in pairs if name}
 

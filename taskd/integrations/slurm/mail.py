@@ -21,7 +21,7 @@ def notification_fields(options: GivenOptions, command: str) -> Json:
     if not types - {"NONE"}:
         return {}
     if not types & (_AT_EVERY_END | _AT_FAILURE):
-        warn(command, "--mail-type: messages are sent only when a job ends. Write END or FAIL")
+        warn(command, "--mail-type: messages are sent only when a job finishes. Use END or FAIL")
         return {}
     from taskd.client.user_settings import configured_address
 

@@ -29,7 +29,7 @@ def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
     # The program may follow a wrapper such as `time` or `numactl`.
     if any(needs_pmix(word) for word in command):
         line = shlex.join(["mpirun", "-n", str(tasks), *command])
-        raise InvalidRequest(f"this program needs PMIx, which srun does not have here. Write instead: {line}")
+        raise InvalidRequest(f"this program needs PMIx, which this srun does not support. Run instead: {line}")
 
 
 def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:

@@ -22,13 +22,13 @@ def _one_node(text: str) -> int:
     """Parse --nodes: a number or a range that allows a single machine. Raises ValueError."""
     found = re.fullmatch(r"([0-9]+)(?:-[0-9]+)?", text.strip())
     if found is None or int(found[1]) > 1:
-        raise ValueError("a job runs on one machine: write --nodes=1, or use --array for independent parts")
+        raise ValueError("a job runs on one machine: pass --nodes=1, or use --array for independent parts")
     return 1
 
 
 def _name(text: str) -> str:
     if not text.isprintable():
-        raise ValueError("write a name of printable characters")
+        raise ValueError("use only printable characters in the name")
     return text
 
 
@@ -36,7 +36,7 @@ def _whole_machine(text: str) -> str:
     """Parse --exclusive, rejecting the forms that share the machine with some jobs."""
     if text.lower() in ("user", "mcs"):
         raise ValueError(
-            "a job cannot exclude only some other jobs: write --exclusive for the whole machine, or remove it"
+            "a job cannot exclude only some other jobs: pass --exclusive for the whole machine, or remove it"
         )
     return text
 
@@ -49,14 +49,14 @@ def _mail_types(text: str) -> set[str]:
     """Parse --mail-type: the events that trigger a notification. Raises ValueError."""
     types = set(values.words(text.upper()))
     if not all(kind in MAIL_TYPES or kind.startswith("TIME_LIMIT") for kind in types):
-        raise ValueError("write END, FAIL, ALL or NONE")
+        raise ValueError("use END, FAIL, ALL or NONE")
     return types
 
 
 def _appends(text: str) -> bool:
     """Parse --open-mode by its first letter: True for append, False for truncate. Raises ValueError."""
     if not text.lower().startswith(("a", "t")):
-        raise ValueError("write append or truncate")
+        raise ValueError("use append or truncate")
     return text.lower().startswith("a")
 
 
@@ -64,13 +64,13 @@ def _limit_names(text: str) -> list[str]:
     """Parse --propagate: the names of the resource limits that the job inherits. Raises ValueError."""
     names = values.words(text.upper())
     if not set(names) <= {*LIMITS, "ALL", "NONE"}:
-        raise ValueError(f"write ALL, NONE, or some of {','.join(LIMITS)}")
+        raise ValueError(f"use ALL, NONE, or some of {','.join(LIMITS)}")
     return [name for name in LIMITS if name in names or "ALL" in names]
 
 
 # -- Resources ---------------------------------------------------------------------------------------------------------
 
-NODES = Option("nodes", "N", read=_one_node, value="N", help="Only 1, or a range that begins with 1.")
+NODES = Option("nodes", "N", read=_one_node, value="N", help="Only 1, or a range that starts at 1.")
 NTASKS = Option(
     "ntasks",
     "n",
@@ -83,12 +83,12 @@ NTASKS_PER_NODE = Option(
     read=values.count,
     value="N",
     aliases=["tasks-per-node"],
-    help="The same as --ntasks, because a job has one machine.",
+    help="Same as --ntasks, because a job runs on one machine.",
 )
 NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="This many tasks share each GPU.")
-CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve for each task.")
+CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve per task.")
 CPUS_PER_GPU = Option(
-    "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve for each GPU."
+    "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve per GPU."
 )
 MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least this many CPUs.")
 OVERCOMMIT = flag("overcommit", "O", variable="SBATCH_OVERCOMMIT", help="Allow more tasks than CPUs.")
@@ -98,7 +98,7 @@ EXCLUSIVE = Option(
     value="yes",
     implied="yes",
     variable="SBATCH_EXCLUSIVE",
-    help="The job runs alone on its machine, with all CPUs and GPUs. Inside a job, the same as --exact.",
+    help="The job runs alone on its machine, with all CPUs and GPUs. Inside a job, same as --exact.",
 )
 MEM = Option(
     "mem",
@@ -108,35 +108,35 @@ MEM = Option(
     help="Memory to reserve, in MiB if there is no unit. 0: no limit.",
 )
 MEM_PER_CPU = Option(
-    "mem-per-cpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_CPU", help="Memory for each CPU."
+    "mem-per-cpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_CPU", help="Memory per CPU."
 )
 MEM_PER_GPU = Option(
-    "mem-per-gpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_GPU", help="Memory for each GPU."
+    "mem-per-gpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_GPU", help="Memory per GPU."
 )
 GRES = Option(
     "gres",
     read=gres.generic_resources,
     value="LIST",
     variable="SBATCH_GRES",
-    help="GPUs and other resources of workers. gpu:a100:2 needs a machine with the label a100.",
+    help="GPUs and other worker resources. gpu:a100:2 requires a machine with the label a100.",
 )
 GPUS = Option("gpus", "G", read=gres.gpus, value="[TYPE:]N", variable="SBATCH_GPUS", help="GPUs to reserve.")
 GPUS_PER_NODE = Option(
-    "gpus-per-node", read=gres.gpus, value="[TYPE:]N", variable="SBATCH_GPUS_PER_NODE", help="The same as --gpus."
+    "gpus-per-node", read=gres.gpus, value="[TYPE:]N", variable="Same as --gpus.", help="The same as --gpus."
 )
 GPUS_PER_TASK = Option(
     "gpus-per-task",
     read=gres.gpus,
     value="[TYPE:]N",
     variable="SBATCH_GPUS_PER_TASK",
-    help="GPUs for each task. A task of srun sees only its own.",
+    help="GPUs per task. Each srun task sees only its own.",
 )
 GPU_BIND = Option(
     "gpu-bind",
     read=gres.gpu_binding,
     value="KIND",
     variable="SBATCH_GPU_BIND",
-    help="Which GPUs each task of srun sees: none, closest, per_task:N, single:N, map_gpu:LIST, mask_gpu:LIST.",
+    help="Which GPUs each srun task sees: none, closest, per_task:N, single:N, map_gpu:LIST, mask_gpu:LIST.",
 )
 
 # -- Placement and timing ----------------------------------------------------------------------------------------------
@@ -157,14 +157,14 @@ CONSTRAINT = Option(
     help="Labels that the machine must have: ssd, ssd&intel, a100|h100.",
 )
 NODELIST = Option(
-    "nodelist", "w", read=hostlist.expand, value="HOSTS", help="One of these machines runs the job: lab[1-4],big."
+    "nodelist", "w", read=hostlist.expand, value="HOSTS", help="Run the job on one of these machines: lab[1-4],big."
 )
-EXCLUDE = Option("exclude", "x", read=hostlist.expand, value="HOSTS", help="These machines must not run the job.")
+EXCLUDE = Option("exclude", "x", read=hostlist.expand, value="HOSTS", help="Do not run the job on these machines.")
 BEGIN = Option(
     "begin", "b", read=values.instant_utc, value="TIME", help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34."
 )
 DEADLINE = Option(
-    "deadline", read=values.instant_utc, value="TIME", help="Give up if the job could no longer end by this time."
+    "deadline", read=values.instant_utc, value="TIME", help="Give up if the job can no longer finish by this time."
 )
 DEPENDENCY = Option(
     "dependency",
@@ -188,18 +188,22 @@ SIGNAL = Option(
     read=values.warning_signal,
     value="[B:]NAME[@SECONDS]",
     variable="SBATCH_SIGNAL",
-    help="A signal before the time limit, for the tasks of srun. With B: it is for the script.",
+    help="Send a signal to the srun tasks before the time limit. With B:, send it to the script.",
 )
 
 # -- Job environment ---------------------------------------------------------------------------------------------------
 
-JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
-ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the label account.")
+JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The job name.")
+ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the account label.")
 COMMENT = text_option("comment", value="TEXT", help="A comment that squeue and sacct can show.")
 QOS = text_option("qos", "q", value="NAME", variable="SBATCH_QOS", help="Only sets SLURM_JOB_QOS.")
 CHDIR = text_option("chdir", "D", value="DIRECTORY", aliases=["workdir"], help="The working directory.")
 OUTPUT = text_option(
-    "output", "o", value="FILE", variable="SBATCH_OUTPUT", help="The file for output, with %j, %A_%a, %x and others."
+    "output",
+    "o",
+    value="FILE",
+    variable="SBATCH_OUTPUT",
+    help="The output file. Supports %j, %A_%a, %x and other patterns.",
 )
 ERROR = text_option("error", "e", value="FILE", variable="SBATCH_ERROR", help="The file for standard error.")
 INPUT = text_option("input", "i", value="FILE", variable="SBATCH_INPUT", help="The file for standard input.")
@@ -210,23 +214,23 @@ EXPORT = text_option(
     "export",
     value="LIST",
     variable="SBATCH_EXPORT",
-    help="Your variables: ALL, NONE, names, NAME=value. Without ALL, a job starts from the environment of a login.",
+    help="Variables to export: ALL, NONE, names, NAME=value. Without ALL, the job starts from a login environment.",
 )
 PROPAGATE = Option(
     "propagate",
     read=_limit_names,
     value="LIMITS",
     implied="ALL",
-    help="Which of your limits (ulimit) the job gets: ALL (the default), NONE, or names such as STACK.",
+    help="Which of your limits (ulimit) the job inherits: ALL (the default), NONE, or names such as STACK.",
 )
 MAIL_TYPE = Option(
     "mail-type",
     read=_mail_types,
     value="TYPES",
     adds_up=True,
-    help="END, FAIL or ALL send a message to your address for notifications. None is sent at the start.",
+    help="END, FAIL or ALL send a message to your notification address. None is sent when the job starts.",
 )
-MAIL_USER = text_option("mail-user", value="ADDRESS", help="The recipient, if your notifications go out by mail.")
+MAIL_USER = text_option("mail-user", value="ADDRESS", help="The recipient, if your notifications are sent by email.")
 QUIET = flag("quiet", "Q", help="Print only errors and warnings.")
 # These only set variables, because tasks are not bound to sockets or cores.
 NTASKS_PER_CORE = text_option("ntasks-per-core", value="N", help="Only sets SLURM_NTASKS_PER_CORE.")
@@ -238,7 +242,7 @@ CONTAINER = text_option(
     "container",
     aliases=["container-image"],
     variable="SBATCH_CONTAINER",
-    refusal="write apptainer exec IMAGE before the command",
+    refusal="put apptainer exec IMAGE before the command",
 )
 RESERVATION = text_option(
     "reservation",
@@ -257,14 +261,14 @@ _OF_BOTH: list[Option[Any]] = [
     # Rejected.
     text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
     CONTAINER,
-    text_option("gpus-per-socket", refusal="write --gpus=N"),
-    flag("hold", "H", refusal="write --begin=TIME, or pause a queue with: taskd queue pause NAME"),
-    text_option("licenses", "L", refusal="write --partition=NAME, after: taskd queue set NAME --max-concurrent N"),
-    text_option("nodefile", "F", refusal="write the machines as --nodes=1 --nodelist=lab[1-4]"),
+    text_option("gpus-per-socket", refusal="pass --gpus=N"),
+    flag("hold", "H", refusal="pass --begin=TIME, or pause a queue with: taskd queue pause NAME"),
+    text_option("licenses", "L", refusal="pass --partition=NAME, after: taskd queue set NAME --max-concurrent N"),
+    text_option("nodefile", "F", refusal="list the machines as --nodes=1 --nodelist=lab[1-4]"),
     flag("reboot", refusal="jobs do not reboot machines, so remove the option"),
     RESERVATION,
     text_option("uid", refusal="a job runs as its submitter, so remove the option and submit as that user"),
-    text_option("gid", refusal="remove the option, and write the command as sg GROUP 'COMMAND'"),
+    text_option("gid", refusal="remove the option, and run the command as sg GROUP 'COMMAND'"),
     BURST_BUFFER,
     text_option("bbf", refusal="there are no burst buffers, so copy the files in the script"),
     # Ignored: binding, topology, multi-node, accounting and power options.
@@ -310,17 +314,17 @@ ARRAY = Option(
     help="Submit an array: 1-300, 1,5,8, 0-99:10, or 1-300%20 for at most 20 at a time.",
 )
 WRAP = text_option("wrap", value="LINE", help="Use this shell command as the script.")
-WAIT = flag("wait", "W", variable="SBATCH_WAIT", help="Wait for the job to end, and exit with its exit code.")
-PARSABLE = flag("parsable", help="Print only the number of the job.")
-TEST_ONLY = flag("test-only", help="Check the job, and submit nothing.")
-REQUEUE = flag("requeue", variable="SBATCH_REQUEUE", help="The job runs again if its machine is lost (the default).")
-NO_REQUEUE = flag("no-requeue", variable="SBATCH_NO_REQUEUE", help="The job fails if its machine is lost.")
+WAIT = flag("wait", "W", variable="SBATCH_WAIT", help="Wait for the job to finish, and exit with its exit code.")
+PARSABLE = flag("parsable", help="Print only the job number.")
+TEST_ONLY = flag("test-only", help="Validate the job without submitting it.")
+REQUEUE = flag("requeue", variable="SBATCH_REQUEUE", help="Rerun the job if its machine is lost (the default).")
+NO_REQUEUE = flag("no-requeue", variable="SBATCH_NO_REQUEUE", help="Fail the job if its machine is lost.")
 GET_USER_ENV = text_option(
     "get-user-env",
     value="MODE",
     implied="yes",
     variable="SBATCH_GET_USER_ENV",
-    help="Start from the environment of a login, and add your variables.",
+    help="Start from a login environment and add your variables.",
 )
 IGNORE_PBS = flag("ignore-pbs", variable="SBATCH_IGNORE_PBS", help="Treat #PBS and #BSUB lines as comments.")
 
@@ -331,8 +335,8 @@ SBATCH = Command(
     [
         *(ARRAY, WRAP, WAIT, PARSABLE, TEST_ONLY, REQUEUE, NO_REQUEUE, GET_USER_ENV, IGNORE_PBS),
         *_OF_BOTH,
-        text_option("export-file", refusal="write --export=NAME=value,NAME=value"),
-        text_option("batch", variable="SBATCH_BATCH", refusal="a job has one machine, so write --constraint"),
+        text_option("export-file", refusal="pass --export=NAME=value,NAME=value"),
+        text_option("batch", variable="SBATCH_BATCH", refusal="a job runs on one machine, so pass --constraint"),
         text_option("kill-on-invalid-dep"),
         text_option("wait-all-nodes"),
     ],
@@ -347,23 +351,34 @@ ALTERNATIVES: list[list[Option[Any]]] = [
 
 # -- srun only ---------------------------------------------------------------------------------------------------------
 
-EXACT = flag("exact", help="Each task takes one CPU, or those of -c. SLURM_CPUS_ON_NODE has those of the step.")
-OVERLAP = flag("overlap", help="Start at once, and share CPUs, GPUs and memory with other steps.")
-IMMEDIATE = Option(
-    "immediate", "I", read=values.count, value="SECONDS", implied="1", help="Fail if the start takes longer than this."
+EXACT = flag(
+    "exact", help="Each task takes one CPU, or the number given by -c. SLURM_CPUS_ON_NODE is the step's CPU count."
 )
-LABEL = flag("label", "l", help="Write the number of the task before each line of output.")
-UNBUFFERED = flag("unbuffered", "u", help="Tasks write their output directly, so their lines may get mixed.")
+OVERLAP = flag("overlap", help="Start immediately, and share CPUs, GPUs and memory with other steps.")
+IMMEDIATE = Option(
+    "immediate",
+    "I",
+    read=values.count,
+    value="SECONDS",
+    implied="1",
+    help="Fail if the step or job does not start within this time.",
+)
+LABEL = flag("label", "l", help="Prefix each output line with the task number.")
+UNBUFFERED = flag("unbuffered", "u", help="Tasks write their output directly, so their lines may be interleaved.")
 KILL_ON_BAD_EXIT = Option(
-    "kill-on-bad-exit", "K", read=values.count, value="0|1", implied="1", help="End all tasks when one has failed."
+    "kill-on-bad-exit", "K", read=values.count, value="0|1", implied="1", help="Terminate all tasks when one fails."
 )
 WAIT_FOR_OTHERS = Option(
-    "wait", "W", read=values.count, value="SECONDS", help="End the other tasks this long after the first has ended."
+    "wait",
+    "W",
+    read=values.count,
+    value="SECONDS",
+    help="Terminate the other tasks this long after the first one exits.",
 )
 MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) joins the tasks into one MPICH world; none does not.")
-PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is dropped.")
-PRESERVE_ENV = flag("preserve-env", "E", help="Keep SLURM_NTASKS as it is in the job.")
-JOB_ID = text_option("jobid", value="JOB", help="Only the job in which srun runs.")
+PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is discarded.")
+PRESERVE_ENV = flag("preserve-env", "E", help="Keep the job's value of SLURM_NTASKS.")
+JOB_ID = text_option("jobid", value="JOB", help="Must be the job in which srun runs.")
 PROLOG = text_option("prolog", refusal="run that program in the script, before srun")
 EPILOG = text_option("epilog", refusal="run that program in the script, after srun")
 TASK_PROLOG = text_option("task-prolog", refusal="write a script that runs that program and then the command")
@@ -378,12 +393,12 @@ SRUN = Command(
         *_OF_BOTH,
         PTY,
         flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
-        text_option("het-group", refusal="a job has one machine, so remove the option"),
+        text_option("het-group", refusal="a job runs on one machine, so remove the option"),
         PROLOG,
         EPILOG,
         TASK_PROLOG,
         TASK_EPILOG,
-        flag("test-only", refusal="write sbatch --test-only --wrap 'COMMAND'"),
+        flag("test-only", refusal="run sbatch --test-only --wrap 'COMMAND'"),
         text_option("accel-bind"),
         text_option("bcast", implied=""),
         text_option("compress", implied=""),

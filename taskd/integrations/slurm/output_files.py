@@ -87,5 +87,5 @@ class OutputFiles:
         except OSError as error:
             if not lacks_directory:
                 raise
-            print(f"taskd: {path}: {error.strerror}; so the output is here", file=sys.stderr, flush=True)
+            print(f"taskd: {path}: {error.strerror}; writing the output here instead", file=sys.stderr, flush=True)
             return None

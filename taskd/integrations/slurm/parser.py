@@ -147,8 +147,8 @@ class HelpRequested(Exception):
 
 
 HELP = flag("help", help="Print this help.")
-USAGE = flag("usage", help="The same as --help.")
-PRINT_VERSION = flag("version", "V", help="Print the version of Slurm whose behaviour taskd follows.")
+USAGE = flag("usage", help="Same as --help.")
+PRINT_VERSION = flag("version", "V", help="Print the version of Slurm whose behavior taskd follows.")
 
 
 class Command(NamedTuple):
@@ -196,7 +196,7 @@ class Command(NamedTuple):
         for option in self._all_options():
             if option.help:
                 lines += [f"  {option.usage}", f"        {option.help}"]
-        return "\n".join([*lines, "", f"Options that are refused or have no effect are listed in {REFERENCE}."])
+        return "\n".join([*lines, "", f"Options that are rejected or ignored are listed in {REFERENCE}."])
 
     def _all_options(self) -> list[Option[Any]]:
         return [*self.options, HELP, USAGE, PRINT_VERSION]
@@ -206,7 +206,7 @@ class Command(NamedTuple):
         name, equals, text = word[2:].partition("=")
         option = self._find_long(name)
         if equals and not option.value:
-            raise InvalidRequest(f"option '--{option.name}' takes no value: write --{option.name}")
+            raise InvalidRequest(f"option '--{option.name}' takes no value: pass --{option.name}")
         options.set(option, text if equals else _value_after(option, rest))
 
     def _find_long(self, name: str) -> Option[Any]:
@@ -218,11 +218,11 @@ class Command(NamedTuple):
         if len(found) == 1:
             return found.popitem()[1]
         if found:
-            raise InvalidRequest(f"option '--{name}' is ambiguous: write --{' or --'.join(sorted(found))}")
+            raise InvalidRequest(f"option '--{name}' is ambiguous: pass --{' or --'.join(sorted(found))}")
         from difflib import get_close_matches
 
         close = get_close_matches(name, by_name, n=1, cutoff=0.7)
-        advice = f"write --{close[0]}, or remove it" if close else f"remove it, or see {self.name} --help"
+        advice = f"pass --{close[0]}, or remove it" if close else f"remove it, or see {self.name} --help"
         raise InvalidRequest(f"unrecognized option '--{name}': {advice}")
 
     def _read_short(self, word: str, rest: list[str], options: GivenOptions) -> None:
@@ -244,5 +244,5 @@ def _value_after(option: Option[Any], rest: list[str]) -> str:
     if not option.value:
         return ""
     if not rest:
-        raise InvalidRequest(f"option '--{option.name}' needs a value: write --{option.name}={option.value}")
+        raise InvalidRequest(f"option '--{option.name}' needs a value: pass --{option.name}={option.value}")
     return rest.pop()

@@ -61,7 +61,7 @@ class PmiServer:
     def _fail_if_rank_left(self) -> None:
         """Fail the step if a rank exited early, but only if the program uses MPI: other programs never finalize."""
         if self._has_mpi and self._left_early is not None:
-            self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait forever")
+            self._fail(f"task {self._left_early} exited without MPI_Finalize, so the others would wait forever")
 
     def _answer(self, rank: int, request: Mapping[str, str]) -> str:
         """Handle one request and return the response text after `cmd=`, or "" if the step must be terminated."""
@@ -87,7 +87,7 @@ class PmiServer:
                 self._barrier.wait()
                 return "barrier_out rc=0"
             case {"cmd": "abort"}:
-                self._fail(f"task {rank} has called MPI_Abort")
+                self._fail(f"task {rank} called MPI_Abort")
             case _:
                 self._fail("this MPI library needs more than PMI-1: start the program with mpirun instead of srun")
         return ""

@@ -67,7 +67,7 @@ def _gpus_for_job(options: GivenOptions) -> int:
     per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     total = gpu_count(options, opt.GPUS)
     if per_node and total > per_node:
-        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job has one machine: give only --gpus")
+        raise InvalidRequest("--gpus exceeds the GPUs per node, but a job runs on one machine: pass only --gpus")
     return per_node or total
 
 

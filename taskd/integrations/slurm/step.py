@@ -53,7 +53,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     # Unlike a shell, srun also finds a program in the working directory.
     program = find_program(command[0], os.environ.get("PATH", os.defpath) + ":.")
     if program is None or not os.path.exists(program):
-        print(f"srun: error: {command[0]}: No such file or directory: check PATH, or write a path", file=sys.stderr)
+        print(f"srun: error: {command[0]}: No such file or directory: check PATH, or specify a path", file=sys.stderr)
         return errno.ENOENT
     if plan.tasks > 1:
         mpi.check_program(options.text(opt.MPI), [program, *command[1:]], plan.tasks)
@@ -69,7 +69,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     code = StepTasks(options, program, command, environments, allocation).run()
     # A single task is allowed to run, because it may not use MPI at all. Its output does not pass through srun.
     if code and plan.tasks == 1 and mpi.needs_pmix(program):
-        print("srun: this is an Open MPI program. If MPI has failed, start it with mpirun instead", file=sys.stderr)
+        print("srun: this is an Open MPI program. If MPI failed, start it with mpirun instead", file=sys.stderr)
     return code
 
 
@@ -116,7 +116,7 @@ def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptio
     options.update(given, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
     tasks = options.get(opt.NTASKS) or 0
     if 0 < (given.get(opt.NTASKS_PER_NODE) or 0) < tasks:
-        advice = f"For fewer tasks, write --ntasks={given.text(opt.NTASKS_PER_NODE)}"
+        advice = f"For fewer tasks, pass --ntasks={given.text(opt.NTASKS_PER_NODE)}"
         print(
             f"srun: warning: --ntasks-per-node is ignored, because the step has {tasks} tasks. {advice}",
             file=sys.stderr,
@@ -158,16 +158,16 @@ def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
     """Return an error message if the step needs more CPUs, GPUs or memory than the job has, else ""."""
     if plan.cpus > allocation.cpus:
         return (
-            f"More processors requested than permitted. The step needs {plan.cpus} CPUs, and the job has "
-            f"{allocation.cpus}: raise --ntasks or --cpus-per-task of the job, or add --overcommit"
+            f"More processors requested than permitted. The step needs {plan.cpus} CPUs, "
+            f"but the job has {allocation.cpus}: raise --ntasks or --cpus-per-task for the job, or add --overcommit"
         )
     if (plan.gpus or 0) > len(allocation.gpus):
-        return f"the step needs {plan.gpus} GPUs, and the job has {len(allocation.gpus)}: raise --gpus of the job"
+        return f"the step needs {plan.gpus} GPUs, but the job has {len(allocation.gpus)}: raise --gpus for the job"
     if plan.memory_bytes > allocation.memory_bytes:
-        return f"the step needs more memory than the job's {allocation.memory_bytes >> 20} MiB: raise --mem of the job"
+        return f"the step needs more memory than the job's {allocation.memory_bytes >> 20} MiB: raise --mem for the job"
     gpus = len(allocation.gpus) if plan.gpus is None else plan.gpus
     if plan.binding.kind == "map_gpu" and 0 < gpus <= max(plan.binding.numbers[: plan.tasks]):
-        return f"--gpu-bind names a GPU that the step does not have: write numbers from 0 to {gpus - 1}"
+        return f"--gpu-bind specifies a GPU that the step does not have: use indexes from 0 to {gpus - 1}"
     return ""
 
 
@@ -177,7 +177,7 @@ def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str])
     wanted = options.get(opt.NODELIST) or names
     excluded = options.get(opt.EXCLUDE) or ()
     if names.isdisjoint(wanted) or names.intersection(excluded):
-        return f"the job has only the machine {host}: remove --nodelist and --exclude from srun"
+        return f"the job runs only on {host}: remove --nodelist and --exclude from srun"
     return ""
 
 
@@ -189,11 +189,11 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
 
     def on_wait() -> None:
         if not options.get(opt.QUIET):
-            print("srun: the step waits until other steps of this job have ended", file=sys.stderr, flush=True)
+            print("srun: waiting for other steps of this job to finish", file=sys.stderr, flush=True)
 
     def give_up(number: int, frame: FrameType | None) -> None:
         """Handle the SIGALRM that ends the wait when the --immediate timeout expires."""
-        raise InvalidRequest("other steps use the job's resources: remove --immediate, or add --overlap")
+        raise InvalidRequest("other steps are using the job's resources: remove --immediate, or add --overlap")
 
     for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning meant for running tasks must not kill a waiting step.
         signal.signal(number, lambda number, frame: None)

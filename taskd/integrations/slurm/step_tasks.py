@@ -50,7 +50,7 @@ class StepTasks:
         self._groups: list[int] = []
         self._exit_code = 0
         self._terminate_at = time.monotonic() + (options.get(opt.TIME) or math.inf)
-        self._terminate_reason = "the step has reached its time limit"
+        self._terminate_reason = "the step reached its time limit"
         self._kill_at = math.inf
         self._is_terminating = False
 
@@ -92,7 +92,7 @@ class StepTasks:
             except OSError as error:
                 lacks_line = error.errno == errno.ENOEXEC and is_shell_script(self._program)
                 _report(
-                    f"begin {self._program} with the line #!/bin/bash"
+                    f"start {self._program} with the line #!/bin/bash"
                     if lacks_line
                     else why_not_started(error, self._program)
                 )
@@ -152,10 +152,10 @@ class StepTasks:
             _report(f"{self._allocation.host}: task {task}: {how}")
         wait_s = self._options.get(opt.WAIT_FOR_OTHERS)
         if status and self._options.get(opt.KILL_ON_BAD_EXIT):
-            self._terminate(f"task {task} has failed")
+            self._terminate(f"task {task} failed")
         elif wait_s and time.monotonic() + wait_s < self._terminate_at:
             self._terminate_at = time.monotonic() + wait_s
-            self._terminate_reason = f"task {task} ended {wait_s} s ago"
+            self._terminate_reason = f"task {task} exited {wait_s} s ago"
 
     def _wait_for_leftovers(self) -> None:
         """Briefly wait for leftover processes, such as `gzip` in `tee >(gzip)`, to finish."""
@@ -172,7 +172,7 @@ class StepTasks:
         if self._running and not self._is_terminating:
             self._is_terminating = True
             self._kill_at = time.monotonic() + KILL_WAIT_S
-            _report(f"all tasks are terminated, because {reason}")
+            _report(f"terminating all tasks because {reason}")
             self._send_signal(signal.SIGTERM)
 
     def _send_signal(self, number: int) -> None:

@@ -27,7 +27,7 @@ _NEAREST: dict[Option[Any], str] = {
     opt.OUTPUT: "see `taskd logs`",
     opt.ERROR: "see `taskd logs`",
     opt.MAIL_TYPE: "see --notify",
-    opt.SIGNAL: "the task gets TERM at its time limit",
+    opt.SIGNAL: "the task receives TERM at its time limit",
 }
 # Programs often read these variables, so the task gets them even if the script does not reference them.
 _ALWAYS_SET = re.compile(r"SLURM_ARRAY_TASK_.*|SLURM_CPUS_PER_TASK")
@@ -62,11 +62,11 @@ class SubmitCommand:
     def advice(self) -> str:
         """Return a message with the equivalent `taskd submit` command and the job features that it cannot provide."""
         if not self._words and opt.WRAP not in self._options:
-            return "For a command that sends this directory along, give sbatch the script as a file"
+            return "For a command that uploads this directory, pass the script to sbatch as a file"
         words = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_words()]
         words += [f"--env={variable}" for variable in self._variables()]
         lines = [
-            "This command sends the directory along, and brings new files back:",
+            "This command uploads the directory and fetches new files afterward:",
             f"  {shlex.join([*words, '--shell', self._shell_line()])}",
         ]
         if lacking := list(self._untranslated()):

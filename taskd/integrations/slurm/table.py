@@ -68,7 +68,7 @@ class Layout(Generic[Row]):
             name, colon, form = field.partition(":")
             if name.lower() not in by_name:
                 known = ", ".join(name for column in columns for name in column.names)
-                raise InvalidRequest(f"the field {name} is unknown. The fields are {known}")
+                raise InvalidRequest(f"unknown field {name}. Valid fields are {known}")
             found = re.fullmatch(r"(\.?)([0-9]{0,4})(.*)", form, re.DOTALL)
             assert found is not None  # Each part of the pattern is optional.
             dot, digits, suffix = found.groups()
@@ -108,7 +108,7 @@ def _by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
         if column.letter == letter:
             return column
     known = " ".join(f"%{column.letter}" for column in columns if column.letter)
-    raise InvalidRequest(f"the field %{letter} is unknown. The fields are {known}")
+    raise InvalidRequest(f"unknown field %{letter}. Valid fields are {known}")
 
 
 def printable(text: str) -> str:

@@ -19,25 +19,25 @@ DEFAULT_WARNING_S = 60
 _TIMES_OF_DAY = {"midnight": "00:00", "elevenses": "11:00", "noon": "12:00", "fika": "15:00", "teatime": "16:00"}
 _UNITS_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 _UNITS_S = {"": 1, "second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400}
-_ARRAY_ADVICE = "write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20"
+_ARRAY_ADVICE = "specify numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20"
 
 
 def integer(text: str) -> int:
     if re.fullmatch(r"[-+]?[0-9]{1,9}", text.strip()) is None:
-        raise ValueError("write a whole number")
+        raise ValueError("specify an integer")
     return int(text)
 
 
 def count(text: str) -> int:
     """Parse a non-negative integer."""
     if integer(text) < 0:
-        raise ValueError("write a number that is not negative")
+        raise ValueError("specify a non-negative number")
     return int(text)
 
 
 def positive(text: str) -> int:
     if integer(text) < 1:
-        raise ValueError("write a number of 1 or more")
+        raise ValueError("specify a number of 1 or more")
     return int(text)
 
 
@@ -50,7 +50,7 @@ def size_bytes(text: str) -> int:
     """Parse a size such as 4G. A number without a unit is in MiB."""
     found = re.fullmatch(r"([0-9]{1,12})(?:([KMGT])I?B?)?", text.strip().upper())
     if found is None:
-        raise ValueError("write a whole number with a unit, such as 500M or 4G")
+        raise ValueError("specify an integer with a unit, such as 500M or 4G")
     return int(found[1]) * _UNITS_BYTES[found[2] or "M"]
 
 
@@ -60,13 +60,13 @@ def time_limit_s(text: str) -> int:
         return 0
     found = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text.strip())
     if found is None:
-        raise ValueError("write minutes, HOURS:MINUTES:SECONDS or DAYS-HOURS, such as 90, 1:30:00 or 2-12")
+        raise ValueError("specify minutes, HOURS:MINUTES:SECONDS or DAYS-HOURS, such as 90, 1:30:00 or 2-12")
     days, *parts = (int(part or 0) for part in found.groups())
     begins_with_hours = bool(found[1] or found[4])
     hours, minutes, seconds = parts if begins_with_hours else [0, *parts[:2]]
     limit_s = ((days * 24 + hours) * 60 + minutes + (seconds + 59) // 60) * 60
     if limit_s > LIMIT_S_MAX:
-        raise ValueError("write at most ten years, or UNLIMITED")
+        raise ValueError("specify at most ten years, or UNLIMITED")
     return limit_s
 
 
@@ -93,7 +93,7 @@ def instant_utc(text: str, *, is_past: bool = False) -> float:
     try:
         return values.instant_utc(lowered, time.time(), None)
     except ValueError:
-        raise ValueError("write a time such as now+1hour, 16:00, tomorrow or 2027-01-20T12:34") from None
+        raise ValueError("specify a time such as now+1hour, 16:00, tomorrow or 2027-01-20T12:34") from None
 
 
 def past_instant_utc(text: str) -> float:
@@ -107,7 +107,7 @@ def signal_number(text: str) -> int:
     if known is not None:
         return int(known)
     if not text.isdecimal() or not 1 <= int(text) <= SIGNAL_MAX:
-        raise ValueError("write the name or the number of a signal, such as USR1")
+        raise ValueError("specify a signal name or number, such as USR1")
     return int(text)
 
 
@@ -126,7 +126,7 @@ def warning_signal(text: str) -> WarningSignal:
     flags = set(prefix.upper())
     seconds = before or str(DEFAULT_WARNING_S)
     if not flags.issubset("BR") or not seconds.isdecimal():
-        raise ValueError("write SIGNAL@SECONDS, such as USR1@90 or B:USR1@90")
+        raise ValueError("specify SIGNAL@SECONDS, such as USR1@90 or B:USR1@90")
     return WarningSignal(signal_number(name), int(seconds), is_for_script="B" in flags)
 
 
@@ -150,7 +150,7 @@ def array_indexes(text: str) -> ArrayIndexes:
     for part in parts:
         numbers = _index_range(part)
         if len(indexes) + len(numbers[: INDEXES_MAX + 1]) > INDEXES_MAX:
-            raise ValueError(f"an array has at most {INDEXES_MAX:,} entries: split it")
+            raise ValueError(f"an array has at most {INDEXES_MAX:,} tasks: split it")
         indexes.update(numbers)
         if len(parts) == 1:
             step = numbers.step

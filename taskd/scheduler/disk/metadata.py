@@ -106,7 +106,7 @@ class MetadataTable:
         own = self._bytes[row.owner]
         most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
         if more > 0 and own + more > most:
-            what = f"the schedules of {row.owner}" if row.kind == "schedule" else "the settings of queues"
+            what = f"the schedules of {row.owner}" if row.kind == "schedule" else "queue settings"
             raise DiskFull(
                 f"{what} are currently limited to {most >> 10:,} KiB, and take {own >> 10:,} KiB: remove some",
                 details={"owner": row.owner},

@@ -24,7 +24,7 @@ from taskd.scheduler.disk.recent_changes import RecentChanges
 from taskd.scheduler.disk.version_vector import VersionVector
 
 NO_TERM = Term(0, 0, 0)
-NO_COPY = "no standby keeps a copy, and min_replicas requires one: submit again when `taskd cluster status` shows one"
+NO_COPY = "no standby is in sync, but min_replicas requires one: submit again when `taskd cluster status` shows one"
 
 
 class Continue(Effect, frozen=True):
@@ -368,7 +368,7 @@ class Outbox:
                 batch.last_purge = commit_id
 
         changed = (*batch.inserted.values(), *batch.updated.values())
-        assert self.lsn or not changed, "tasks are written by leaders alone"
+        assert self.lsn or not changed, "only a leader may write tasks"
         inserted = [task.row(commit_id) for task in batch.inserted.values()]
         updated = [task.row(commit_id) for task in batch.updated.values()]
         changes = [change_of(task, commit_id) for task in changed if task.id not in batch.amended]

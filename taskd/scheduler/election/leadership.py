@@ -360,7 +360,7 @@ class Leadership:
     def abandon_term(self, term: msg.Term, now: float) -> None:
         """Stop leading or claiming under `term`, because the shared database rejects its commits."""
         if self.leader is not None and self.leader.term == term:
-            self._step_down("the database has forgotten this term", now)
+            self._step_down("the database no longer has this term", now)
         elif self.claim is not None and self.claim.term == term:
             self._drop_claim()
 
@@ -441,7 +441,7 @@ class Leadership:
         if self.quiesce.successor is not None and self.leader is not None:
             self.leader.standbys.postpone_hand_over(self.quiesce.successor, now)
         if was_asked and self.leader is not None and not self.is_stopping:
-            self._step_down("the standby chosen as the next leader does not answer", now)
+            self._step_down("the standby chosen as the next leader is not responding", now)
             self.election.next_term()  # Uses up the term that the successor may have taken.
             self._start_claim()
         else:

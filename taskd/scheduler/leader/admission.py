@@ -106,8 +106,8 @@ class Admission:
         if own + demand.tasks <= most:
             return None
         return (
-            f"{demand.owner} would have {own + demand.tasks:,} unfinished tasks, and may have {most:,} at the moment "
-            "(a share of [scheduler] queued_max); cancel some, or try again later"
+            f"{demand.owner} would have {own + demand.tasks:,} unfinished tasks, "
+            f"but may have {most:,} at the moment (a share of [scheduler] queued_max); cancel some, or try again later"
         )
 
     def _too_many_classes(self, demand: Demand, may_use_reserve: bool) -> str | None:

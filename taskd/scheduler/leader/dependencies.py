@@ -85,8 +85,8 @@ class Dependencies:
         more = " and others" if len(upstreams) > NAMED_MAX else ""
         unknown = [upstream for upstream in upstreams if upstream in self._missing_upstreams]
         if unknown:
-            return f"another scheduler, which is offline, may know how {short(unknown[0])} ended"
-        return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
+            return f"another scheduler, which is offline, may know the outcome of {short(unknown[0])}"
+        return f"it waits for {', '.join(map(short, upstreams[:NAMED_MAX]))}{more} to finish"
 
     def is_needed(self, task_id: bytes) -> bool:
         """Whether an unfinished task depends on `task_id`. An array and its tasks are needed together."""

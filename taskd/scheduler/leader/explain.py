@@ -36,21 +36,21 @@ from taskd.scheduler.scheduler import Scheduler
 
 _HAS_FILES = Constraint(FILES_LABEL, "has")
 _ENDINGS = {
-    Outcome.SIGNAL: "was ended by a signal",
+    Outcome.SIGNAL: "was killed by a signal",
     Outcome.OOM: "ran out of memory",
     Outcome.TIMEOUT: "took too long",
     Outcome.LOST: "was lost with its worker",
     Outcome.SPAWN_FAILED: "could not start",
-    Outcome.UNAVAILABLE: "was answered with 503, which uses no retry",
+    Outcome.UNAVAILABLE: "got a 503 response, which uses no retry",
 }
 _KEPT_AWAY = {
-    PlacementRule.STATE: "has room, but lacks the newest state of the task",
-    PlacementRule.AVOIDANCE: "has room, but the task has failed there",
-    PlacementRule.BACKOFF: "has room, but could not start or serve such a task",
-    PlacementRule.MISS: "has room, but lacks its program",
-    PlacementRule.FAILURES: "has room, but receives only probes: several such tasks in a row have failed there",
+    PlacementRule.STATE: "has capacity, but does not have the newest state of the task",
+    PlacementRule.AVOIDANCE: "has capacity, but the task has failed there",
+    PlacementRule.BACKOFF: "has capacity, but could not start or serve such a task",
+    PlacementRule.MISS: "has capacity, but is missing its program",
+    PlacementRule.FAILURES: "has capacity, but receives only probes: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
-    PlacementRule.DELIVERIES: "has room, but earlier results of this user are not stored yet",
+    PlacementRule.DELIVERIES: "has capacity, but earlier results of this user are not stored yet",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
 
@@ -172,7 +172,7 @@ def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
         advice = ". To discard its files, cancel it again" if is_cancelled else ""
-        return WaitReason("Delivery", f"its command has ended, and {where} {_phase_text(task.progress)}{advice}")
+        return WaitReason("Delivery", f"its command has exited, and {where} {_phase_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")
     if task.stopped_because:
@@ -193,7 +193,9 @@ def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> 
     tasks_ahead = list(takewhile(lambda other: other is not task, worker.not_begun))
     lacking = worker.short_of(task.scheduling_class, worker.begun + tasks_ahead)
     if not lacking:
-        return WaitReason("Assigned", f"it was sent to {worker.name}, which has room for it and has not started it yet")
+        return WaitReason(
+            "Assigned", f"it was sent to {worker.name}, which has capacity for it and has not started it yet"
+        )
     wanted = "a free slot" if lacking == ["slots"] else f"free {' and '.join(lacking)}"
     text = f"it waits at {worker.name} for {wanted}"
     if scheduler.leader is not None:
@@ -401,7 +403,7 @@ def _explain_turn(
     if position and any(fit.fits for fit in fits):
         return WaitReason("Priority", _come_first(position), position, fits=fits)
     if any(fit.fits for fit in fits):
-        return WaitReason("Starting", "it will start in a moment", position, fits=fits)
+        return WaitReason("Starting", "it will start shortly", position, fits=fits)
     text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
     return WaitReason("Resources", text, position, fits=fits)
 
@@ -432,7 +434,9 @@ def _explain_rules(
     fits = _fits_under_rules(fits, rule_by_worker, reserved)
     if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
         owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
-        text = f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are giving way"
+        text = (
+            f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are being preempted"
+        )
         return WaitReason("Preemption", text, position, fits=fits)
     awaited_worker = rules.awaited_by(task)
     if awaited_worker is not None and awaited_worker not in rule_by_worker:
@@ -440,11 +444,11 @@ def _explain_rules(
         if not awaited_worker.is_connected:
             text += (
                 f". That worker is offline, and is awaited for up to {REBOOT_S_MAX / 60:g} minutes. "
-                f"To start from the last copy now: taskd node forget {shlex.quote(awaited_worker.name)}"
+                f"To start from the last snapshot now: taskd node forget {shlex.quote(awaited_worker.name)}"
             )
         elif awaited_worker not in able and awaited_worker.offer.withheld_because:
             text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
-            text += f". If it goes offline, the task starts from its last copy after {REBOOT_S_MAX / 60:g} minutes"
+            text += f". If it goes offline, the task starts from its last snapshot after {REBOOT_S_MAX / 60:g} minutes"
         return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
     if full := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.MEMORY]:
         return WaitReason("Memory", _memory_text(rules.memory, task, full), position, fits=fits)
@@ -480,7 +484,10 @@ def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
     """Explain that a task is waiting for these workers to upload its owner's earlier results."""
     own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
     if any(task.progress is not None and task.progress.is_store_full for task in own):
-        return f"the file store has no room for earlier results of {owner}: use taskd clean, or raise files_max"
+        return (
+            f"the file store does not have enough space for earlier results of {owner}: use taskd clean, "
+            "or raise files_max"
+        )
     return (
         f"earlier results of {owner} are still being uploaded from {short_list([it.name for it in workers], NAMED_MAX)}"
     )
@@ -496,7 +503,7 @@ def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> st
         return f"other tasks need the memory of {short_list([worker.name for worker in full], NAMED_MAX)}"
     if task.spec.entry is None or estimate == task.record.memory_bytes:
         return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
-    rooms = [f"{worker.name} has room for {len(worker.entries_of(task.spec.entry.array))}" for worker in full]
+    rooms = [f"{worker.name} has capacity for {len(worker.entries_of(task.spec.entry.array))}" for worker in full]
     return f"tasks of this sweep need about {size}; {short_list(rooms, NAMED_MAX)}"
 
 
@@ -527,11 +534,11 @@ def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRe
         if settings.paused:
             return (
                 "QueuePaused",
-                f"its queue {name} is paused, until somebody resumes it: taskd queue resume {shlex.quote(name)}",
+                f"its queue {name} is paused; to resume it: taskd queue resume {shlex.quote(name)}",
             )
         return (
             "QueueFull",
-            f"its queue {name} runs at most {settings.max_concurrent} at once, and that limit is reached",
+            f"its queue {name} runs at most {settings.max_concurrent} at a time, and that limit is reached",
         )
     return "Limit", _limit_text(name, scheduling_class, registry)
 
@@ -599,7 +606,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
         why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
-            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
+            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has capacity")
         why = f"is already sending {worker.notifying} messages"
     elif (service := worker.saturated_service(scheduling_class.type)) is not None:
         why = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
@@ -608,7 +615,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
     elif worker.load_with(scheduling_class) > 1:
         why = _scarce_resources(worker, scheduling_class)
     else:
-        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has room")
+        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has capacity")
     return WorkerFit(worker.node_id, worker.name, fits=False, ever=not why_unable, why=why)
 
 

@@ -88,7 +88,7 @@ def _describe(group: BreakerGroup, node_id: int, breaker: Breaker) -> FailingWor
 def _error_of(attempt: Attempt) -> str:
     report = decode_report(attempt.report)
     if attempt.outcome is Outcome.TIMEOUT:
-        text = "it ran longer than its timeout"
+        text = "timed out"
     elif report.error is not None:
         text = report.error.message or report.error.type
     else:

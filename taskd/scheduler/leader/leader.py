@@ -303,7 +303,7 @@ class Leader:
         reported = {*held, *message.unacknowledged}
         self.rules.breakers.on_resumed(worker)
         lost = [task for task in worker.assigned.values() if task.key not in reported]
-        self._declare_lost(worker, lost, "its worker has lost it", "worker_restarted", now)
+        self._declare_lost(worker, lost, "its worker no longer has it", "worker_restarted", now)
         self._reconciler.reconcile_attempts(worker, (*message.held, *message.unacknowledged), now)
         for task in worker.assigned.values():
             if task.key in held:
@@ -361,7 +361,7 @@ class Leader:
         worker.pending_results &= reported
         sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
         lost = [task for task in sent if task.key not in reported]
-        self._declare_lost(worker, lost, "its worker has lost it", "worker_forgot", now)
+        self._declare_lost(worker, lost, "its worker no longer has it", "worker_forgot", now)
 
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
         """Record the starts, progress and memory use that a worker reports.
@@ -479,7 +479,7 @@ class Leader:
             is_known = new.id in rows or new.id in self.lifecycle.tasks
             has_other_retry = old is not None and old.retried_as not in (b"", new.id)
             if is_array(new.id) and not is_known and has_other_retry:
-                self.outbox.after_durable(Reply(event.call, Conflict("somebody else has just retried this sweep")))
+                self.outbox.after_durable(Reply(event.call, Conflict("this sweep was just retried by another request")))
                 return
         self._accept(event, now, rows)
         self._link_originals(event, rows, now)
@@ -610,7 +610,7 @@ class Leader:
         """Drain a worker and recall its unstarted tasks, or resume the worker if `event.reason` is None."""
         worker = self.registry.get(event.node_id)
         if worker is None:
-            self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has the node id {event.node_id}")))
+            self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has node ID {event.node_id}")))
             return
         worker.drain(event.reason)
         self.worker_expiry.remember(worker, now)

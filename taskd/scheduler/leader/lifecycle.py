@@ -510,7 +510,7 @@ def _failure_reason(task: Task) -> str:
     """Return why a task failed, or "" if its last attempt's report already shows why."""
     last = task.record.last_run or task.record.attempts[-1]
     if last.outcome is _PREEMPTED:
-        return "its worker stopped while it ran, and on_lost is fail"
+        return "its worker stopped while it was running, and on_lost is fail"
     if last.outcome is not _LOST:
         return ""
     if task.spec.on_lost == "fail":

@@ -200,7 +200,7 @@ class MemoryNeeds:
             consequence = why_it_fails
         else:
             ended = replace(ended, outcome=Outcome.PREEMPTED)
-            consequence = "It starts again with more memory"
+            consequence = "The task will restart with more memory"
             if was_alone:  # No machine of this size is large enough.
                 next_need_bytes = _with_margin(int(worker.memory_bytes / SAME_SIZE), self._largest_bytes(task))
             was_killed_before = task.record.memory_bytes != 0
@@ -211,7 +211,7 @@ class MemoryNeeds:
     def _why_it_fails(self, task: Task, worker: KnownWorker, *, was_alone: bool) -> str:
         """Return a message explaining why an OOM-killed task will not be rerun with more memory, or "" if it will."""
         if task.spec.memory_bytes:
-            return "The task stayed within its --memory, so other programs have filled the machine"
+            return "The task stayed within its --memory, so other programs must have used up the machine's memory"
         is_largest = SAME_SIZE * self._largest_bytes(task) <= worker.memory_bytes
         if task.needs_whole_machine or (was_alone and is_largest):
             return "The task was alone on that machine, and no larger one is available"

@@ -38,10 +38,10 @@ def judge_missing_inputs(
         names = short_list([row.name for row in away], NAMED_MAX)
         wait = (
             f"The task waits for {names}, which may have them, until that scheduler has been offline for "
-            f"{AWAY_MAX_S / 86_400:.0f} days. To give up sooner: taskd node forget {away[0].name}"
+            f"{AWAY_MAX_S / 86_400:.0f} days. To stop waiting, run: taskd node forget {away[0].name}"
         )
     elif attempt.term != context.term or attempt.lsn <= standbys.last_joined_lsn or not standbys.has_all_commits(now):
-        wait = "Another scheduler may have just supplied them, so the task is tried again"
+        wait = "Another scheduler may have just supplied them, so the task will be retried"
     else:
         return replace(ended, report=encode(replace(report, error=error_info(NO_INPUTS, message))))
     error = error_info(INPUTS_MISSING, f"{message}. {wait}")

@@ -216,12 +216,12 @@ class SchedulingPolicy:
     def check_user_max(self, spec: TaskSpec) -> None:
         """Raise InvalidRequest if the task alone exceeds `user_max`, and so could never start."""
         if name := self.beyond_user_max(SchedulingClass(spec), even_alone=True):
-            raise InvalidRequest(f"the task asks for too much: {self.user_max_text(name)}")
+            raise InvalidRequest(f"the task requests too many resources: {self.user_max_text(name)}")
 
     def user_max_text(self, name: str) -> str:
         """Return a human-readable description of the `user_max` setting for a resource."""
         most = self.user_max[name] // THOUSANDTHS_PER_UNIT
-        exception = ", apart from tasks that can give way (--resume)" if self._has_preemption else ""
+        exception = ", not counting preemptible tasks (--resume)" if self._has_preemption else ""
         return f"one user may hold at most {most} {name} (user_max){exception}"
 
     def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:

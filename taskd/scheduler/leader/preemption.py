@@ -54,7 +54,7 @@ class Preemption:
         }
         for worker, tasks in stoppable.items():
             if worker.offer.closed_by == "hours":
-                self._mark_for_stop(tasks, f"it gave way, because the hours of {worker.name} were over")
+                self._mark_for_stop(tasks, f"it was preempted because the hours of {worker.name} ended")
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
             self._make_room(stoppable, now_utc)
         self._send_stops()
@@ -88,9 +88,9 @@ class Preemption:
         if not allowed or any(it.stopped_because for it in allowed):
             return ""
         if not self._context.settings.preemption:
-            return "their tasks do not give way, because the setting [scheduler] preemption is off"
+            return "their tasks are not preempted because [scheduler] preemption is off"
         left_s = min(map(self._exempt_until_utc, allowed)) - now_utc
-        return f"their tasks may give way, in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
+        return f"their tasks may be preempted in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
 
     def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
         """Whether the task's program itself is running, is not already being preempted, and is no longer exempt."""
@@ -149,7 +149,7 @@ class Preemption:
         if choices:
             best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
             reservations.pin(class_queue, best)
-            self._mark_for_stop(choices[best], f"it gave way to a task of {task.spec.owner}")
+            self._mark_for_stop(choices[best], f"it was preempted by a task owned by {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
         """Pick the next starved class queue to preempt for: round-robin over owners, then over their queues."""

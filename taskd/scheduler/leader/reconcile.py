@@ -162,7 +162,7 @@ class Reconciler:
         if worker.is_connected and not is_held and not was_open_here:
             # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
-            self._lifecycle.lose_attempt(task, "its worker has lost it", "worker_forgot", now_utc)
+            self._lifecycle.lose_attempt(task, "its worker no longer has it", "worker_forgot", now_utc)
         elif task.state is TaskState.CANCELLING and not was_open_here:
             self._cancel_on_worker(worker, [key])
 

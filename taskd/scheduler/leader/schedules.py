@@ -62,16 +62,16 @@ class Schedules:
         """Return a message explaining why a schedule is not running when it should, or "" if it is healthy."""
         row, schedule = self._by_key[key]
         if schedule.paused_because:
-            return f"it was paused, because {schedule.paused_because}"
+            return f"it was paused because {schedule.paused_because}"
         if schedule.paused:
             return ""
         watermark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
         if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_utc):
             which = f"{row.name} --owner {row.owner}"
             repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
-            return f"its last run is in the future. If the clocks are right now: {repair}"
+            return f"its last run is in the future. If the clocks are now correct, run: {repair}"
         if now_utc > self._asked_utc.get(key, now_utc) + STUCK_S:
-            return "its run is due, but its tasks are not accepted at the moment"
+            return "a run is due, but its tasks are not being accepted"
         reason = watermark.value.decode() if watermark is not None else ""
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 

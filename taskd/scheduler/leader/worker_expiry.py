@@ -67,7 +67,7 @@ class WorkerExpiry:
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
-            return NotFound(f"no node has the id {node_id}")
+            return NotFound(f"no node has ID {node_id}")
         if node_id == self._context.term.node_id or node_id in self._connected:
             return Conflict("the node is connected: stop taskd there first")
         if worker is not None and (count := len(worker.assigned) + len(worker.foreign_attempts)):

@@ -53,7 +53,7 @@ def _problem(row: TaskRow) -> str:
     except ValueError as error:
         return f"one of its constraints cannot be read: {error}"
     if row.state not in _STATES:
-        return f"there is no state {row.state}"
+        return f"unknown state {row.state}"
     columns = (row.queue, row.type, row.owner, row.priority, row.job_number)
     if columns != (spec.queue, spec.type, spec.owner, spec.priority, spec.job_number):
         return "its columns do not match its specification"

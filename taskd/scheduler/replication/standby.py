@@ -185,7 +185,7 @@ class Standby:
         if self._streamed_lsn and message.lsn not in (self._streamed_lsn, self._streamed_lsn + 1):
             if message.lsn > self._streamed_lsn:
                 # A commit was skipped, which cannot happen on a healthy connection. Reattach to avoid a gap.
-                outbox.at_once(Log("error", "a commit of the leader is missing", {"lsn": self._streamed_lsn + 1}))
+                outbox.at_once(Log("error", "missed a commit from the leader", {"lsn": self._streamed_lsn + 1}))
                 self._attach()
             return
         if message.rows:

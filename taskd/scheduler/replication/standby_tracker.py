@@ -312,7 +312,7 @@ class StandbyTracker:
             if not self._is_replicated:
                 self._outbox.needs_copy = self._is_replicated = True
                 self._progress_at = now
-                self._announce("durability.replicated", "a standby keeps a copy of everything")
+                self._announce("durability.replicated", "all tasks are replicated to a standby")
         elif self._outbox.needs_copy:
             waited_s = now - self._progress_at if self._outbox.lag else 0.0
             grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
@@ -325,7 +325,7 @@ class StandbyTracker:
         if self._stop_waiting_at is not None and now >= self._stop_waiting_at:
             self._stop_waiting_at = None
             self._is_replicated = False
-            text = "no standby keeps a copy any more: new tasks are stored only on this machine's disk"
+            text = "no standby is in sync: new tasks are stored only on this machine's disk"
             self._log("warning", "durability is local", reason=text)
             self._announce("durability.local", text)
             self._outbox.at_once(*self._outbox.do_without_copies())

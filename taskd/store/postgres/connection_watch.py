@@ -68,7 +68,7 @@ class ConnectionWatch:
         """Close all connections if the server is not running a statement for one that we are still waiting on."""
         working = await self._active_pids({use.server_pid for use in overdue})
         if any(use in self._uses and use.server_pid not in working for use in overdue):
-            _log.error("the database server does not answer: reconnecting")
+            _log.error("the database server is not responding: reconnecting")
             self._servers.close_connections()  # Idle connections lead to the same server.
         for use in overdue:
             use.waited_s = 0.0

@@ -99,7 +99,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         return False
     if has_leader and target_has_more:
         raise Conflict(
-            f"both {place} and this scheduler have tasks that the other one lacks. "
+            f"{place} and this scheduler have diverged: each has tasks that the other does not. "
             "To use this scheduler's tasks: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
         )
     if target_has_more:
@@ -165,8 +165,8 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
         async with store.writing() as connection:
             if await connection.fetchval(IN_USE):  # Tasks that a scheduler accepts from now on would be lost.
                 raise Conflict(
-                    f"a scheduler uses {_bare_url(url)}: first run `sudo systemctl stop taskd@scheduler` "
-                    "on each of them"
+                    f"a scheduler is still using {_bare_url(url)}: first run `sudo systemctl stop taskd@scheduler` on "
+                    "every scheduler"
                 )
         loaded = await store.load()
         if loaded.term is None:

@@ -49,8 +49,10 @@ _TEMPORARY_ERRORS = (
 )
 # Permanent errors, which an administrator must correct.
 _ADVICE = {
-    asyncpg.InvalidAuthorizationSpecificationError: "Write HOST:PORT:DATABASE:ROLE:PASSWORD into ~/.pgpass of the user "
-    "who runs the scheduler, with the mode 0600; or allow this role in pg_hba.conf",
+    asyncpg.InvalidAuthorizationSpecificationError: (
+        "Add HOST:PORT:DATABASE:ROLE:PASSWORD to the ~/.pgpass (mode 0600) of the user who runs the scheduler, "
+        "or allow this role in pg_hba.conf"
+    ),
     asyncpg.InvalidCatalogNameError: "Create it: sudo -u postgres createdb --owner taskd taskd",
     asyncpg.InsufficientPrivilegeError: "Connect as the owner of the database",
     asyncpg.ProtocolViolationError: "Connect to PostgreSQL itself, not through PgBouncer",
@@ -139,7 +141,7 @@ async def explained() -> AsyncIterator[None]:
     try:
         yield
     except asyncpg.DiskFullError as error:
-        raise NoRoom(f"the disk of the database is full: {error}") from error
+        raise NoRoom(f"the database's disk is full: {error}") from error
     except _TEMPORARY_ERRORS as error:
         raise _unavailable_error(error) from error
     except asyncpg.PostgresError as error:

@@ -175,7 +175,7 @@ class PostgresStore:
                 )
             if (encoding := await connection.fetchval("SHOW server_encoding")) != "UTF8":
                 raise StoreError(
-                    f"the database has the encoding {encoding}, which lacks most characters: "
+                    f"the database uses the encoding {encoding}, which cannot represent most characters: "
                     "sudo -u postgres createdb --owner taskd --encoding UTF8 --template template0 taskd"
                 )
             await prepare_tables(connection)
@@ -200,7 +200,7 @@ class PostgresStore:
             raise StateOfOtherCluster(
                 f"the shared database belongs to the cluster {owner!r}, not to {cluster!r}",
                 field="node.cluster",
-                advice=f"give {cluster!r} a database of its own in [store] url, or give the name {owner!r} "
+                advice=f"set a separate database for {cluster!r} in [store] url, or specify the name {owner!r} "
                 "in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
                 "To rename the whole cluster and keep everything, stop the daemons of all its machines, "
                 "run this in that database with psql, and try again:\n  UPDATE taskd.cluster SET name = NULL;",

@@ -88,7 +88,7 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
     connection.executemany(UPDATE, updated)
     missing = len(updated) - (connection.total_changes() - changes)
     if missing:
-        raise StoreError(f"{connection.filename} lacks {missing} of {len(updated)} tasks that were to be changed")
+        raise StoreError(f"{connection.filename} is missing {missing} of {len(updated)} tasks to be updated")
 
 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:

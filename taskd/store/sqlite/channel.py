@@ -56,7 +56,7 @@ class Channel(asyncio.Protocol):
         try:
             data = wire.frame(request)
         except (TypeError, ValueError, OverflowError) as error:  # A value that msgpack cannot encode.
-            raise StoreError(f"a request to the database cannot be made: {error}") from error
+            raise StoreError(f"cannot encode a database request: {error}") from error
         self._callers += 1
         try:
             answer = await self._exchange(data)

@@ -27,7 +27,7 @@ MIGRATIONS = Migrations(
     "taskd.store.sqlite",
     first=13,
     expressions=vars(expressions),
-    obsolete_advice="move it away to start with an empty one",
+    obsolete_advice="move it aside to start with an empty one",
 )
 
 _logger = logging.getLogger("taskd")
@@ -72,7 +72,7 @@ def prepare(path: Path) -> StoreIdentity:
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     except OSError as error:
         if error.errno == errno.ENOSPC:
-            raise NoRoom(f"the disk of {path} is full: free some space") from error
+            raise NoRoom(f"the disk containing {path} is full: free some space") from error
         raise StoreError(f"{path} cannot be created: {error.strerror}") from error
     try:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
@@ -113,11 +113,11 @@ def explain(error: apsw.Error, path: Path) -> StoreError:
         case apsw.CorruptError() | apsw.NotADBError():
             return DatabaseDamaged(f"{path} is damaged or not a database ({text}): {_DAMAGE_ADVICE}")
         case apsw.FullError():
-            return NoRoom(f"the disk of {path} is full ({text}): free some space")
+            return NoRoom(f"the disk containing {path} is full ({text}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():
             what = f"{path} cannot be written ({text}): check the permissions and whether the disk is mounted read-only"
         case apsw.CantOpenError():
-            what = f"{path} cannot be opened ({text}): check that its directory exists and may be written"
+            what = f"{path} cannot be opened ({text}): check that its directory exists and is writable"
         case apsw.BusyError() | apsw.LockedError():
             what = f"another program has locked {path} ({text})"
         case apsw.IOError():
@@ -140,7 +140,7 @@ def _check_format(connection: apsw.Connection, path: Path) -> None:
     version = connection.pragma("user_version")
     is_empty = not version and connection.execute("SELECT 1 FROM sqlite_schema").get is None
     if connection.pragma("application_id") != APPLICATION_ID and not is_empty:
-        raise StoreError(f"{path} is a database of another program: give taskd a directory of its own")
+        raise StoreError(f"{path} is a database that belongs to another program: give taskd its own directory")
     MIGRATIONS.after(version, str(path))  # Raises if the version is too old or too new.
 
 
@@ -163,5 +163,5 @@ def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:
-        raise StoreError(f"{path} is damaged (it has no store id): {_DAMAGE_ADVICE}")
+        raise StoreError(f"{path} is damaged (it has no store ID): {_DAMAGE_ADVICE}")
     return StoreIdentity(store_id, writer)

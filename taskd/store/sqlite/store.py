@@ -80,7 +80,7 @@ class SQLiteStore:
             undo.callback(reader.close)
             if moved_to is not None:
                 raise StoreError(
-                    f"the tasks of {path} were moved to {moved_to}: set `url` in the section [store], or get them back "
+                    f"the tasks of {path} were moved to {moved_to}: set `url` in [store], or move them back "
                     "with `taskd store move URL --back`"
                 )
             process = _start_process(path, identity.writer, their_commits, their_reads, their_searches)
@@ -111,7 +111,7 @@ class SQLiteStore:
         if all(channel.waited_s < UNANSWERED_S for channel in self._channels):
             return []
         advice = f"check the disk: findmnt -T {shlex.quote(str(self.path))}; sudo dmesg | tail"
-        return [Problem("database", f"the database {self.path} does not answer", advice, subject="no answer")]
+        return [Problem("database", f"the database {self.path} is not responding", advice, subject="no answer")]
 
     def _damage_problems(self) -> list[Problem]:
         """Report corruption found by any read. It affects the whole node, not just the caller that got the error."""
@@ -176,7 +176,7 @@ class SQLiteStore:
         self._has_hung = True
         self._kill()
         # A process blocked on disk I/O may not even die, so do not wait for its socket to close.
-        self._report_lost(f"a process of the database {self.path} does not answer, and was killed: check its disk")
+        self._report_lost(f"a database process for {self.path} was not responding and was killed: check its disk")
 
     def _kill(self) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -417,9 +417,9 @@ class SQLiteStore:
     def _on_socket_closed(self) -> str:
         """Report that a store process is gone, and return the error message for the requests that now fail."""
         try:
-            ended = f"ended with status {self._process.wait(EXIT_S)}"
+            ended = f"exited with status {self._process.wait(EXIT_S)}"
         except subprocess.TimeoutExpired:
-            ended = "stopped answering"
+            ended = "stopped responding"
         reason = f"the process {self._process.pid} that writes {self.path} {ended}"
         self._report_lost(reason)
         return reason

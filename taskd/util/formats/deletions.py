@@ -12,5 +12,5 @@ def deletion_text(reason: str, at_utc: float) -> str:
     if reason == "purged":
         return f"deleted at {format_instant(at_utc)}, because no listed task kept them any more"
     return (
-        f"deleted at {format_instant(at_utc)}, because they were older than finished_age_max and their room was needed"
+        f"deleted at {format_instant(at_utc)}, because they were older than finished_age_max and their space was needed"
     )

@@ -18,7 +18,7 @@ def size_bytes(text: str) -> int:
     """
     found = _SIZE.fullmatch(text.strip().lower())
     if found is None:
-        raise ValueError(f"{text!r} is not a size: write bytes, or text such as 2GiB, 500MB, 512k")
+        raise ValueError(f"{text!r} is not a size: use a number of bytes, or a value such as 2GiB, 500MB or 512k")
     number, prefix, binary, unit = found.groups()
     base = 1000 if unit and not binary else 1024
     factor = base ** (_PREFIXES.index(prefix) + 1) if prefix else 1

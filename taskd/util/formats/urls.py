@@ -22,8 +22,8 @@ def check_database_url(url: str, example: str) -> None:
     """Raise ConfigError if `url` is not a PostgreSQL URL. The error never includes the URL."""
     if not re.fullmatch(DATABASE_URL_PATTERN, url):
         raise ConfigError(
-            f"the database must be given as a URL such as {example}. Put a password into ~/.pgpass, "
-            "or write its special characters as in %40 for @"
+            f"the database must be given as a URL such as {example}. Put the password in ~/.pgpass, "
+            "or percent-encode its special characters (%40 for @)"
         )
 
 

@@ -33,7 +33,9 @@ def duration_s(text: str) -> float:
         return _checked_at_most(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
     found = _DURATION.fullmatch(lowered)
     if not lowered or found is None:
-        raise ValueError(f"{text!r} is not a duration: write seconds, or text such as 1h30m, 2d, 1.5s, 500ms")
+        raise ValueError(
+            f"{text!r} is not a duration: use a number of seconds, or a value such as 1h30m, 2d, 1.5s or 500ms"
+        )
     parts = zip(found.groups(), _DURATION_UNITS_S, strict=True)
     seconds = sum(float(number) * unit_s for number, unit_s in parts if number)
     return _checked_at_most(seconds, DURATION_S_MAX, text, "a duration", "ten years")
@@ -109,10 +111,10 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     except (ValueError, OverflowError, OSError):
         raise ValueError(
             f"{text!r} is not a point in time: "
-            "write ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
+            "use ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
         ) from None
     if seconds < 0:
-        raise ValueError(f"{text!r} lies before 1970")
+        raise ValueError(f"{text!r} is before 1970")
     return seconds
 
 
@@ -126,7 +128,7 @@ def past_instant_utc(text: str, now_utc: float) -> float:
     try:
         return max(0.0, datetime.fromisoformat(text.strip()).timestamp())
     except (ValueError, OverflowError, OSError):
-        raise ValueError(f"{text!r} is not a time: write text such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
+        raise ValueError(f"{text!r} is not a time: use a value such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
 
 
 def lacks_zone(text: str) -> bool:
@@ -151,7 +153,7 @@ def in_local_zone(text: str, now_utc: float) -> str:
 def require_zone(text: str) -> None:
     """Raise ValueError if a time has no zone. The daemon does not know the client's time zone."""
     if lacks_zone(text):
-        raise ValueError(f"{text!r} has no time zone: write 2026-03-01T09:00:00+01:00, or with Z for UTC")
+        raise ValueError(f"{text!r} has no time zone: use 2026-03-01T09:00:00+01:00, or append Z for UTC")
 
 
 def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
@@ -190,7 +192,7 @@ def rate_per_s(text: str) -> float:
         count, unit = found.groups()
         rate = float(count) / _RATE_PERIODS_S[unit[0]]
     if not 1 / 86400 <= rate <= 1000:
-        raise ValueError(f"{text!r} is not a rate from 1/d to 1000/s: write 10/s, 30/m or 100/h")
+        raise ValueError(f"{text!r} is not a rate from 1/d to 1000/s: use a value such as 10/s, 30/m or 100/h")
     return rate
 
 

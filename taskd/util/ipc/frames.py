@@ -128,7 +128,7 @@ class FrameStream:
     def take_descriptors(self, count: int) -> list[int]:
         """Take ownership of the next `count` received descriptors. Raises ValueError if there are too few."""
         if len(self._descriptors) < count:
-            raise ValueError("the files that were announced did not arrive")
+            raise ValueError("the expected file descriptors did not arrive")
         return [self._descriptors.popleft() for _ in range(count)]
 
     def end_sending(self) -> None:

@@ -211,7 +211,7 @@ class FrameChannel:
             pass  # `receive` will still return the peer's last frames and then report EOF.
         except OSError as error:  # A frame was lost, so the two ends are out of sync.
             self.close()
-            self._on_end(f"a message could not be sent: {error.strerror}")
+            self._on_end(f"cannot send a message: {error.strerror}")
             return
         if self.is_full != self.stream.is_behind:
             self.is_full = self.stream.is_behind

@@ -140,7 +140,7 @@ class StreamEnd:
             try:
                 self.refusal = message_in(json.loads(body))
             except (ValueError, LookupError, TypeError):
-                self.refusal = "the answer cannot be read"
+                self.refusal = "the response is malformed"
             self.close()
 
     def _take_frames(self) -> list[tuple[int, bytes]]:

@@ -65,7 +65,7 @@ def group_list(user: str, gid: int) -> list[int]:
         if _libc.getgrouplist(os.fsencode(user), ctypes.c_uint(gid), groups, ctypes.byref(count)) >= 0:
             return groups[: count.value]
         if count.value <= len(groups):  # Otherwise `count` now holds the required size.
-            raise OSError(f"the groups of {user} cannot be read")
+            raise OSError(f"cannot read the groups of {user}")
 
 
 def release_free_memory() -> None:

@@ -33,7 +33,7 @@ class NamedPath:
     def __init__(self, what: str, consequence: str) -> None:
         self.on_recovered: Callable[[], object] = lambda: None  # called when a timed-out call finally returns
         self._description = what
-        self._hang_message = f"{consequence}, because the disk of {what} does not answer"
+        self._hang_message = f"{consequence}, because the disk of {what} is not responding"
         self._queued_calls: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
         self._has_thread = False
         self._changed = threading.Condition()  # protects the two attributes above

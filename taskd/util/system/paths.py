@@ -31,9 +31,9 @@ ACCESS_VARIABLE = "TASKD_ACCESS"  # Path of the access file for a remote daemon.
 
 NAMED = f"with --socket or {SOCKET_VARIABLE}"
 NEEDS_ACCESS = (
-    "the daemon runs on Linux only, so this computer needs an access file. Make one on a machine of the cluster:\n"
-    "  taskd token create laptop --user NAME --output laptop.access\n"
-    f'Copy it here, and name it with --access, {ACCESS_VARIABLE} or Client(access="laptop.access")'
+    "the daemon runs on Linux only, so this computer needs an access file. Create one on a cluster machine:\n  taskd "
+    "token create laptop --user NAME --output laptop.access\nCopy it here and specify it with --access, "
+    f'{ACCESS_VARIABLE} or Client(access="laptop.access")'
 )
 
 SOCKET_PATH_BYTES_MAX = 107  # The kernel's sun_path holds 108 bytes, including the terminating NUL.
@@ -118,7 +118,7 @@ def checked_socket_path(path: str) -> str:
     size = len(os.fsencode(absolute))
     if size > SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
-            f"the socket path {absolute} has {size} bytes, and the kernel allows at most {SOCKET_PATH_BYTES_MAX}: "
+            f"the socket path {absolute} is {size} bytes long, but the kernel allows at most {SOCKET_PATH_BYTES_MAX}: "
             "choose a shorter one with --socket"
         )
     return absolute
@@ -151,7 +151,7 @@ def find_access(explicit: str | None = None, socket: str | None = None) -> str |
         return explicit
     if os.environ.get(SOCKET_VARIABLE) and os.environ.get(ACCESS_VARIABLE):
         raise ConfigError(
-            f"{SOCKET_VARIABLE} and {ACCESS_VARIABLE} both name a daemon",
+            f"{SOCKET_VARIABLE} and {ACCESS_VARIABLE} are both set",
             advice="unset one of them or make it empty, or choose with --socket or --access",
         )
     return os.environ.get(ACCESS_VARIABLE) or None
@@ -179,11 +179,11 @@ def _no_daemon_error(candidates: list[str]) -> NoDaemon:
     """Build the error for when no daemon listens on any candidate socket, with advice specific to this machine."""
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
-        missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing listens on it"
-        advice = f"{hint}; or name another socket {NAMED}"
-        return NoDaemon(f"no daemon answers on {candidates[0]} ({missing})", advice=advice)
+        missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing is listening on it"
+        advice = f"{hint}; or specify another socket {NAMED}"
+        return NoDaemon(f"no daemon is responding on {candidates[0]} ({missing})", advice=advice)
     looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
-    where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
+    where = f"Looked in {looked}. If it runs with --state-dir D, specify its socket {NAMED}: D/taskd.sock"
     if os.path.isdir(SYSTEM.runtime):
         hint = "the service may be stopped, or waiting for its key: systemctl status 'taskd@*'"
     return NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")

@@ -100,7 +100,7 @@ def _missing_part(program: str) -> str:
         return "its dynamic loader does not exist on this worker: it was built for another system"
     if interpreter.endswith("\r"):
         return "its lines end with CR LF, as on Windows: convert it with dos2unix"
-    return f"its first line names the interpreter {interpreter!r}, which does not exist on this worker"
+    return f"its first line specifies the interpreter {interpreter!r}, which does not exist on this worker"
 
 
 def _missing_permission(program: str) -> str:

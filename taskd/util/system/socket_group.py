@@ -36,7 +36,7 @@ def advice_for(uid: int) -> str:
     except KeyError:
         return f"the user {uid} needs an account in the group {GROUP}"
     if user == USUAL_TASK_USER:
-        return f"to let handlers submit tasks, type this while no task is running: {command_to_add([user])}; {RESTART}"
+        return f"to let handlers submit tasks, run this while no task is running: {command_to_add([user])}; {RESTART}"
     if user in members():
-        return f"this login is older than your membership of the group {GROUP}. Log in again, or type: newgrp {GROUP}"
-    return f"ask an administrator to type `{command_to_add([user])}`, and then log in again"
+        return f"this login session started before you joined the group {GROUP}. Log in again, or run: newgrp {GROUP}"
+    return f"ask an administrator to run `{command_to_add([user])}`, and then log in again"

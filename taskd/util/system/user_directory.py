@@ -22,7 +22,7 @@ KNOWN_FOR_S = 10.0  # Long enough that most connections need no lookup.
 ANSWERS_MAX = 4096
 ANSWER_S_MAX = 5.0
 LOOK_UPS_MAX = 32  # Each lookup gets a thread, so that local users resolve while another lookup waits for a server.
-HANGS = "the user directory service (for example LDAP) does not answer"
+HANGS = "the user directory service (for example LDAP) is not responding"
 
 Found = TypeVar("Found")
 _Question = tuple[Hashable, ...]  # a function and its arguments
@@ -68,7 +68,7 @@ class UserDirectory:
         """Report a problem while any lookup is past its deadline."""
         if all(monotonic() < look_up.overdue_at for look_up in self._running.values()):
             return []
-        text = f"{HANGS}, so users who have not used taskd here lately are refused"
+        text = f"{HANGS}, so users who have not used taskd here recently are rejected"
         return [Problem("user_directory", text, "check that server, and try there: getent passwd; getent group")]
 
     async def _look_up(self, find: Callable[..., Found], *arguments: Hashable) -> Found:

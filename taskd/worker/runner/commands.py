@@ -144,7 +144,7 @@ class CommandRunner:
         """Kill and wait for the running commands unless `should_keep_tasks` is set, then report all outcomes."""
         if not self.keeps_tasks:
             for capture in tuple(self._running.values()):
-                self.end_delivery(EndDelivery(capture.key, "its worker has ended"))
+                self.end_delivery(EndDelivery(capture.key, "its worker stopped"))
             if self._running:
                 self._all_ended = self._loop.create_future()
                 await asyncio.wait([self._all_ended], timeout=CLOSE_S_MAX)

@@ -297,9 +297,9 @@ def _cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ConnectionTimeoutError):
         return f"no connection within {CONNECT_S_MAX:.0f} s"
     if isinstance(error, aiohttp.ServerDisconnectedError):  # Its message may list the headers received so far.
-        return "the service closed the connection without a complete answer"
+        return "the service closed the connection without a complete response"
     if isinstance(error, aiohttp.ClientResponseError):
-        return f"the answer cannot be read as HTTP: {error.message}"
+        return f"the response is not valid HTTP: {error.message}"
     if isinstance(error, aiohttp.ClientOSError) and not isinstance(error, aiohttp.ClientConnectorError):
         return os.strerror(error.errno) if error.errno else "the connection was broken"
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
@@ -380,10 +380,10 @@ async def _success(response: aiohttp.ClientResponse) -> CallResult:
     try:
         body = _decompressed(body, response)
     except zlib.error:
-        return CallResult(warning="the answer is not kept, because it cannot be decompressed", has_answered=True)
+        return CallResult(warning="the response was not stored because it cannot be decompressed", has_answered=True)
     result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
     if len(result) > RESULT_BYTES_MAX:
-        return CallResult(warning="the answer is not kept, because it is larger than 1 MiB", has_answered=True)
+        return CallResult(warning="the response was not stored because it is larger than 1 MiB", has_answered=True)
     return CallResult(result, warning=warning, has_answered=True)
 
 
@@ -404,7 +404,7 @@ def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
     stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accept a gzip or zlib header
     plain = stream.decompress(body, RESULT_BYTES_MAX + 1)
     if len(plain) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
-        raise zlib.error("not one whole stream")
+        raise zlib.error("not a single complete stream")
     return plain
 
 
@@ -425,8 +425,8 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
     try:
         text = msgspec.json.encode(stripped.decode(_charset(response)))
     except (UnicodeError, LookupError):
-        return b"", "the answer is not kept, because it is neither JSON nor text in UTF-8 or in its stated charset"
-    warning = "the answer is kept as text, because it is not valid JSON, or a number or its depth is too large"
+        return b"", "the response was not stored because it is neither JSON nor text in UTF-8 or its declared charset"
+    warning = "the response was stored as text because it is not valid JSON, or a number or its depth is too large"
     return text, warning if claims_json else ""
 
 
@@ -502,4 +502,4 @@ async def _next_part(response: aiohttp.ClientResponse) -> bytes:
             if not timeout.expired():  # It came from the connection, and every further read would raise it immediately.
                 raise
         except RuntimeError as error:  # aiohttp's error for a read from a closed connection
-            raise aiohttp.ClientPayloadError("the body of the answer cannot be read as HTTP") from error
+            raise aiohttp.ClientPayloadError("the response body is not valid HTTP") from error

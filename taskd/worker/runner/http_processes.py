@@ -158,7 +158,7 @@ class HttpProcess:
     def _on_hung(self) -> None:
         say(
             logging.WARNING,
-            "a process for HTTP calls accepts no calls, and is being replaced",
+            "a process for HTTP calls is not accepting calls and is being replaced",
             process=self._process.name,
         )
         self.stop()

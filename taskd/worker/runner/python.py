@@ -61,7 +61,7 @@ CLOSE_S_MAX = 15.0
 # shim retains at least this much: half of CALL_OUTPUT_BYTES_MAX.
 STDERR_BYTES_MAX = 512 << 10
 UNREADABLE_ANSWER = ErrorInfo(
-    "UnreadableAnswer", "the function has written to descriptor 3, through which its process answers the worker"
+    "UnreadableAnswer", "the function wrote to file descriptor 3, which is reserved for replies to the worker"
 )
 
 
@@ -190,7 +190,7 @@ class PythonRunner:
         params = _decode_params(spec.params)
         files = spec.files or FilesSpec()
         if not set(params.send) <= set(files.send):
-            raise ValueError("the params name an archive that is not in `send`")
+            raise ValueError("the params reference an archive that is not in `send`")
         stored = structs.replace(files, send=params.send).needed
         python = params.python
         # `python` is a path, a version such as "3.11", or empty for `python3`.
@@ -306,7 +306,7 @@ class PythonProcess:
     def _on_hung(self) -> None:
         say(
             logging.WARNING,
-            "a process of an Executor accepts no calls, and is being replaced",
+            "an Executor process is not accepting calls; replacing it",
             process=self._process.name,
         )
         self._has_hung = True
@@ -372,7 +372,7 @@ class PythonProcess:
         report = decode_report(end.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
-            problem = error_info("ProcessEnded", f"the process of the function died: {status_words(status)}")
+            problem = error_info("ProcessEnded", f"the process running the function died: {status_words(status)}")
             report = structs.replace(report, error=self._error or report.error or problem)
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 

@@ -46,7 +46,7 @@ MAIN = vars(sys.modules["__main__"])  # Receives the globals of the client's mai
 # Audit events that modify a directory, mapped to the position of their path argument.
 CHANGING_EVENTS = {"os.mkdir": 0, "os.remove": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1, "sqlite3.connect": 0}
 LOST_FILES_WARNING = (
-    "taskd: a call has written files into its private working directory on a worker, where they will be deleted. "
+    "taskd: a call wrote files to its scratch directory on a worker, where they will be deleted. "
     "Return their contents, or write them to a shared disk"
 )
 
@@ -102,7 +102,7 @@ class Process:
         if (wanted := params.get("version") or version) != version:  # A mismatch could crash or miscompute.
             raise ValueError(
                 f"functions from a notebook with Python {wanted} cannot run with {sys.executable} on "
-                f"{socket.gethostname()}, which is Python {version}: put them into a module, or use the same version"
+                f"{socket.gethostname()}, which is Python {version}: move them to a module, or use the same version"
             )
         sys.path[:0] = map(os.path.abspath, params.get("path", ()))
         if params.get("send") or os.path.realpath(params.get("directory", ".")) != os.getcwd():
@@ -314,13 +314,13 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
     elif isinstance(error, OSError) and _is_below(error.filename, copy_of_modules):
         error.strerror = (
             f"{error.strerror}. This worker has only a read-only copy of your modules and packages: return results "
-            "instead of writing them there, and give other files to Executor(send=[...])"
+            "instead of writing them there, and pass other files to Executor(send=[...])"
         )
         error.args = (error.errno, error.strerror)
     elif isinstance(error, NameError) and str(error).endswith("is not defined"):
-        error.args = (f"{error}. A worker has only those global variables that the function's code refers to",)
+        error.args = (f"{error}. Only global variables that the function's code references are sent to the worker",)
     elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
-        error.args = (f"{error}. It cannot be copied from the main program: put it into a module",)
+        error.args = (f"{error}. It cannot be copied from the main program: move it to a module",)
 
 
 def _encodable(text: str) -> str:
@@ -402,9 +402,9 @@ def _make_importable(files: ReceivedFiles, name: str) -> str:
         members = archive.infolist()
         for member in members:
             if member.filename.startswith("/") or ".." in member.filename.split("/"):
-                raise ValueError(f"the archive of modules has a file for another directory: {member.filename!r}")
+                raise ValueError(f"the module archive contains a path outside its root: {member.filename!r}")
         if sum(member.file_size for member in members) > SOURCE_BYTES_MAX:
-            raise ValueError("the archive of modules has more than 1 GiB")
+            raise ValueError("the module archive is larger than 1 GiB")
         archive.extractall(directory)  # Member names were validated above.
         roots = json.loads(archive.read(ROOTS_MEMBER))
         sys.path[:0] = [root if _is_shared(root, inode, archive) else directory + root for root, inode in roots.items()]
@@ -474,7 +474,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
                     return name
                 if status not in BUSY:
                     body = answer.read().partition(b"\r\n\r\n")[2].decode(errors="replace")
-                    raise OSError(f"the results of this task cannot be stored: {body}")
+                    raise OSError(f"cannot store the results of this task: {body}")
         time.sleep(RETRY_S)
 
 

@@ -103,7 +103,7 @@ def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
     """Raise SecretRefused unless NAME.access permits the owner, the type and the origin of this task."""
     raw = _read(directory, name + ACCESS_SUFFIX)
     if raw is None:
-        advice = f'write users = ["NAME"] into {name}{ACCESS_SUFFIX}, and give that file the mode 600'
+        advice = f'add users = ["NAME"] to {name}{ACCESS_SUFFIX} and set its mode to 600'
         raise SecretRefused(f"no user may use the secret {name!r}: {advice}")
     try:
         access = msgspec.toml.decode(raw, type=_Access)
@@ -130,7 +130,7 @@ def _read(directory: int, name: str) -> bytes | None:
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
-            raise SecretRefused(f"the secret file {name!r} is not a file")
+            raise SecretRefused(f"the secret file {name!r} is not a regular file")
         _check_owner(status, name)
         raw = os.read(descriptor, VALUE_BYTES_MAX + 1)
     except OSError as error:
@@ -147,6 +147,6 @@ def _check_owner(status: os.stat_result, what: str) -> None:
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & _OTHERS:
         mode = "700" if stat.S_ISDIR(status.st_mode) else "600"
         raise SecretRefused(
-            f"{what} must belong to root or taskd, and be accessible only to its owner: give it the mode {mode}, "
-            "see docs/how-to/configuration.md"
+            f"{what} must belong to root or taskd and be accessible only to its owner: "
+            f"set its mode to {mode} (see docs/how-to/configuration.md)"
         )

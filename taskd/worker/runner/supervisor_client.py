@@ -51,7 +51,7 @@ PROBE_S = 1.0
 # means that a long pause of the worker itself counts only once.
 SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is reported as a problem after this long.
-FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade, and has to finish its tasks first"
+FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade and must finish its tasks first"
 # Forget is delayed so that it can piggyback on the next start, because waking the supervisor is expensive.
 FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
@@ -154,16 +154,16 @@ class SupervisorClient:
                 if self._service_socket
                 else "the task supervisor"
             )
-            raise ConfigError(f"{what} does not answer: {_describe_error(error)}") from None
+            raise ConfigError(f"{what} is not responding: {_describe_error(error)}") from None
         self.held = {process.name: process for process in welcome.held}
         if self._service_socket or self._settings.user:
             say(logging.INFO, "tasks run as another user", user=self.user)
         if why := self.no_groups_because:
-            say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
+            say(logging.INFO, "tasks can use more memory and CPU time than they reserved", reason=why)
         if not self._is_current(welcome):
-            say(logging.WARNING, "the task supervisor is from before the upgrade; it is replaced when it is idle")
+            say(logging.WARNING, "the task supervisor is from before the upgrade; it will be replaced when it is idle")
         if welcome.killed:
-            say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
+            say(logging.WARNING, "killed processes left by a previous supervisor", killed=welcome.killed)
         self._reconnect_task = asyncio.create_task(self._keep_connected())
 
     async def close(self) -> None:
@@ -450,7 +450,7 @@ class SupervisorClient:
                     raise
                 if self._process is not None and self._process.poll() is not None:
                     self._process = None  # The next call spawns a new supervisor.
-                    raise ValueError(f"it ended at once; see {self._log_path}") from error
+                    raise ValueError(f"it exited immediately; see {self._log_path}") from error
             finally:
                 os.close(directory)
             if self._process is None:
@@ -552,14 +552,16 @@ class SupervisorClient:
         if self._channel is None and time.monotonic() - self._disconnected_at > RECONNECT_S_MAX:
             command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
             text = f"the task supervisor cannot be reached or started: {self.trouble}"
-            return Problem("supervisor", text, f"its log has the reason: {command}")
+            return Problem("supervisor", text, f"check its log: {command}")
         restart = "sudo systemctl restart taskd-tasks" if self._service_socket else f"kill -KILL {self.pid}"
         if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
             sudo = "sudo " if self._service_socket else ""
-            advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
-            return Problem("supervisor", "the task supervisor does not answer", advice)
+            advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise kill it and its tasks: {restart}"
+            return Problem("supervisor", "the task supervisor is not responding", advice)
         if self._has_other_protocol:
-            advice = f"wait, or end them, which loses their work since their start or their last copy: {restart}"
+            advice = (
+                f"wait, or kill them and lose their progress since they started or were last snapshotted: {restart}"
+            )
             return Problem("supervisor", FROM_BEFORE_UPGRADE, advice)
         return None
 
@@ -587,7 +589,7 @@ class SupervisorClient:
                 async with asyncio.timeout(PROBE_S):
                     await self._connection_lost.wait()
             if self._connection_lost.is_set():
-                say(logging.ERROR, "the connection to the task supervisor is lost", reason=self.trouble)
+                say(logging.ERROR, "lost the connection to the task supervisor", reason=self.trouble)
                 await self._connect_again()
             elif self._is_outdated and not self._owners and not self._has_dismissed:
                 self._disconnect()
@@ -601,7 +603,7 @@ class SupervisorClient:
             self._send(msg.Probe())
         self._silent_probes += 1
         if self._silent_probes > SILENT_PROBES_MAX:
-            self.trouble = f"it has not answered for {SILENT_PROBES_MAX * PROBE_S:g} s"
+            self.trouble = f"it has not responded for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
     async def _connect_again(self) -> None:
         """Reconnect, retrying indefinitely, and then send the messages queued in the meantime.
@@ -652,13 +654,13 @@ class SupervisorClient:
 
 def _describe_error(error: Exception) -> str:
     if isinstance(error, EOFError):
-        return "it closed the connection at once, and its log has the reason"
-    return str(error) or f"no answer within {CONNECT_S_MAX:g} s"
+        return "it closed the connection immediately; check its log"
+    return str(error) or f"no response within {CONNECT_S_MAX:g} s"
 
 
 def _raise_unless_temporary(answer: msg.FromSupervisor | None) -> None:
     """Raise ValueError for a greeting other than Welcome, unless it is a temporary Declined."""
     if not isinstance(answer, msg.Declined):
-        raise ValueError("its answer is not the expected greeting")
+        raise ValueError("it sent an unexpected handshake response")
     if not answer.is_temporary:
         raise ValueError(answer.reason)

@@ -63,9 +63,7 @@ REPEATED_CANCEL_S = 10.0
 INTERRUPTED_S = 2.0  # Delay from SIGTERM to SIGKILL for a call that outlasts the shutdown grace period.
 # How long a restart waits for interrupted calls after the grace period. They die with the worker regardless.
 RESTART_S = INTERRUPTED_S + 1.0
-DELIVERIES_WAIT = ErrorInfo(
-    "DeliveriesWait", "earlier results of its owner have not been uploaded from this worker yet"
-)
+DELIVERIES_WAIT = ErrorInfo("DeliveriesWait", "its owner's earlier results have not been uploaded from this worker yet")
 
 
 class Worker:
@@ -130,7 +128,7 @@ class Worker:
                     started_awake_at=self._awake(now) - held.ran_s,
                 )
                 self._timers.set("idle", now + IDLE_CHECK_S)
-        report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker ended while the task ran")))
+        report = encode(Report(error=ErrorInfo(WORKER_RESTARTED, "the worker exited while the task was running")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
                 self._record_outcome(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
@@ -147,12 +145,12 @@ class Worker:
             return
         if self.term is not None and term.rank() < self.term.rank():
             # Tell the scheduler why we do not follow it. Its disk may be new or restored, with a very old epoch.
-            self._log("warning", "term refused: this worker follows a newer leader", peer=sender, epoch=term.epoch)
+            self._log("warning", "term rejected: this worker follows a newer leader", peer=sender, epoch=term.epoch)
             self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._term_proof)))
             return
         known = self.term.epoch if self.term is not None else None
         if is_absurd(term.epoch, known):
-            self._log("error", "term refused: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
+            self._log("error", "term rejected: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
             return
         if sender == self.leader and term == self.term:
             if message.proof != self._term_proof:  # The cluster key has been rotated.
@@ -496,7 +494,7 @@ class Worker:
         parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
         handlers = next(parts, ())
         if left_out := offer.handlers[len(handlers) :]:
-            text = "handlers are not offered, because their descriptions are too large together"
+            text = "some handlers are not offered because their descriptions are too large in total"
             self._log("error", text, count=len(left_out), first=left_out[0].type)
         return replace(offer, handlers=handlers)
 

@@ -91,7 +91,7 @@ class Cgroups:
         `name` must be unique. With `cpus_are_shared`, the group may also use idle CPUs. Raises OSError.
         """
         if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
-            raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
+            raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a cgroup")
         group = Group(self.path / f"{_PREFIX}{name}")
         _create_readable_group(group.path)
         try:
@@ -160,7 +160,7 @@ def delegated(
     try:
         lines = membership.read_text().splitlines()
     except OSError as error:
-        return f"no control groups: {error.strerror}"
+        return f"no cgroups: {error.strerror}"
     own = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), None)
     if own is None or not (root / "cgroup.controllers").exists():
         return "no cgroup v2 at " + str(root)
@@ -168,19 +168,19 @@ def delegated(
     if path.name == _DAEMON_LEAF:  # A previous daemon moved to the leaf, and we were started in its place.
         path = path.parent
     if not (path / "cgroup.type").exists():
-        return "taskd may not manage the machine's root control group"
+        return "taskd may not manage the machine's root cgroup"
     if path != root and not _is_marked_delegated(path):
-        return f"the control group {path} is not delegated to taskd"
+        return f"the cgroup {path} is not delegated to taskd"
     try:
         other_pids = set((path / "cgroup.procs").read_text().split()) - {str(pid)}
         if other_pids:
-            return f"the control group {path} is shared with other processes"
+            return f"the cgroup {path} is shared with other processes"
         available = frozenset((path / "cgroup.controllers").read_text().split()).intersection(CONTROLLERS)
         if not available:
-            return f"the control group {path} has none of the controllers {', '.join(CONTROLLERS)}"
+            return f"the cgroup {path} has none of the controllers {', '.join(CONTROLLERS)}"
         tasks = _create_subgroups(path, available, pid)
     except OSError as error:
-        return f"the control group {path} cannot be managed: {error.strerror}"
+        return f"the cgroup {path} cannot be managed: {error.strerror}"
     return Cgroups(tasks, available)
 
 

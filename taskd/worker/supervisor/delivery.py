@@ -117,7 +117,7 @@ class Delivery:
         if now < max(self._advanced_at, told_to_end_at) + limit_s:
             return ""
         cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
-        return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
+        return f"the task had to stop, and its upload made no progress for {limit_s:.0f} s{cause}"
 
     def given_up(self, reason: str) -> AssignmentEnded:
         """Return the attempt's outcome for an abandoned delivery. `reason` completes a "because ..." clause.
@@ -126,19 +126,19 @@ class Delivery:
         """
         progress = self._progress
         if progress is None:
-            subject = "the files to return are"
+            subject = "the result files are"
         elif not progress.files:
-            subject = "the newest state of its directory is"
+            subject = "the latest state of its directory is"
         elif progress.files == 1:
             subject = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
         else:
-            subject = f"{_describe_files(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
+            subject = f"{_describe_files(progress)}, including {progress.first_name[:NAME_CHARS_MAX]}, are"
         ended = self.ended
         warning = f"{subject} only on the worker, because {reason}"
         report = replace(ended.report, warnings=(*ended.report.warnings, warning))
         if ended.outcome is not Outcome.OK:
             return replace(ended, report=report)
-        error = error_info("FilesLost", "the command succeeded, but its files did not arrive")
+        error = error_info("FilesLost", "the command succeeded, but its files were not uploaded")
         return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
 
 
@@ -150,6 +150,6 @@ def _replication_s(progress: DeliveryProgress) -> float:
 
 def _describe_files(progress: DeliveryProgress) -> str:
     if not progress.files:
-        return f"a copy of its directory ({format_size(progress.size_bytes)})"
+        return f"a snapshot of its directory ({format_size(progress.size_bytes)})"
     files = "1 file" if progress.files == 1 else f"{progress.files:,} files"
     return f"{files} ({format_size(progress.size_bytes)})"

@@ -82,6 +82,6 @@ def _measure(leases: Leases) -> list[Problem]:
         return []
     owner = lent[largest].owner
     size = format_size(sizes[largest]) if is_complete else f"at least {format_size(sizes[largest])}"
-    text = f"the disk of the tasks is nearly full, and the largest home found there is that of {owner}: {size}"
+    text = f"the task disk is nearly full, and the largest home found there belongs to {owner}: {size}"
     advice = f"to empty it, on that machine: sudo find {shlex.quote(leases.home_of(largest))} -xdev -mindepth 1 -delete"
     return [Problem("large_home", text, advice, owner=owner).bounded()]

@@ -95,7 +95,7 @@ def disk_problem(name: str, error: OSError) -> Problem | None:
         advice = "delete files there, or raise the quota: sudo repquota -as"
         return Problem("disk", f"the disk quota for {name} is used up", advice, name)
     if error.errno == errno.EROFS:
-        advice = f"look for errors of the disk, then mount it again: sudo dmesg | tail; findmnt -T {path}"
+        advice = f"check the disk for errors, then remount it: sudo dmesg | tail; findmnt -T {path}"
         return Problem("disk", f"the disk of {name} is read-only", advice, name)
     advice = f"check the directory and its disk: ls -ld {path}; sudo dmesg | tail"
     return Problem("disk", f"{name} cannot be written: {error.strerror}", advice, name)
@@ -107,7 +107,7 @@ def check_descriptors(who: str, margin: int) -> Problem | None:
     if error is None:
         return None
     if error.errno == errno.ENFILE:
-        advice = f"raise the limit of the system: sudo sysctl fs.file-max={1 << 24}"
+        advice = f"raise the system limit: sudo sysctl fs.file-max={1 << 24}"
         return Problem("file_descriptors", "the machine has too many open files", advice, who)
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     text = f"{who} has too few file descriptors: {free_count} of {limit} are free"
@@ -139,19 +139,19 @@ def check_processes(who: str, pid: int, margin: int) -> Problem | None:
 
 def _process_problem(who: str, pid: int) -> Problem:
     advice = (
-        "end processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
-        f"or raise the limit that is reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
+        "kill processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
+        f"or raise the limit that was reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
     )
-    return Problem("processes", f"{who} cannot start processes: a limit of processes or memory is reached", advice, who)
+    return Problem("processes", f"{who} cannot start processes: a process or memory limit was reached", advice, who)
 
 
 def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
     """Return a problem for processes that survived SIGKILL, if any. Other tasks can still run."""
     if not pids:
         return []
-    text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not end"
+    text = f"{len(pids)} killed process{'es of tasks do' if len(pids) > 1 else ' of a task does'} not exit"
     command = f"ps -o pid,user,wchan:20,args -p {','.join(map(str, pids[:PIDS_SHOWN_MAX]))}"
-    advice = f"repair the disk or device that hangs, end the debugger that holds them, or reboot: {command}"
+    advice = f"fix the hung disk or device, stop the debugger that holds them, or reboot: {command}"
     return [Problem("no_progress", text, advice, "unkillable")]
 
 

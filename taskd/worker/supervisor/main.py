@@ -219,7 +219,9 @@ class SupervisorServer:
             return
         if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
             self._supervisor.forget_all()
-            channel.send(msg.encode(msg.Declined("it is still ending the tasks of another worker", is_temporary=True)))
+            channel.send(
+                msg.encode(msg.Declined("it is still stopping the tasks of another worker", is_temporary=True))
+            )
             return
         if self._channel is not None:
             self._channel.close()
@@ -246,16 +248,16 @@ class SupervisorServer:
         """Return why tasks cannot run as the user that this worker requests, or "" if they can."""
         if message.user == SUBMITTER and not self._settings.submitters:
             return (
-                "tasks cannot run as the users who submitted them until root names their group: type `systemctl edit "
-                "taskd-tasks`, and write Environment=TASKD_SUBMITTERS=GROUP below [Service]"
+                "tasks cannot run as the users who submitted them until root specifies their group: "
+                "run `systemctl edit taskd-tasks`, and add Environment=TASKD_SUBMITTERS=GROUP below [Service]"
             )
         if message.user not in ("", SUBMITTER, self._identity.name):
-            return f"it starts tasks as {self._identity.name!r}, and the worker's task_user is {message.user!r}"
+            return f"it starts tasks as {self._identity.name!r}, but the worker's task_user is {message.user!r}"
         return ""
 
     def _on_disconnected(self, channel: FrameChannel, reason: str) -> None:
         if channel is self._channel:
-            _log(f"the worker is gone: {reason}")
+            _log(f"the worker disconnected: {reason}")
             self._channel = None
             self._supervisor.on_disconnect()
 

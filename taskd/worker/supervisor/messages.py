@@ -294,7 +294,7 @@ class RemoveStored(SupervisorMessage, frozen=True):
     items: list[StoredItem]
 
 
-class RoomMade(SupervisorMessage, frozen=True):
+class RoomMade(SupervisorMessage, frozen=True, tag="roommade"):
     """The worker's response to a request for free disk space."""
 
     call: int
@@ -455,7 +455,7 @@ class StoredListed(SupervisorMessage, frozen=True):
     answers: list[DiskContent]
 
 
-class RoomWanted(SupervisorMessage, frozen=True):
+class RoomWanted(SupervisorMessage, frozen=True, tag="roomwanted"):
     """Ask the worker to free space because a disk is low or there are too many directories.
 
     The worker responds with a FreeSpaceResponse that has the same `call`.
@@ -506,7 +506,7 @@ encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode
 FROM_WORKER: msgspec.msgpack.Decoder[FromWorker] = msgspec.msgpack.Decoder(FromWorker)
 FROM_SUPERVISOR: msgspec.msgpack.Decoder[FromSupervisor] = msgspec.msgpack.Decoder(FromSupervisor)
-_TAGS = {each.__name__.lower() for each in get_args(FromWorker | FromSupervisor)}
+_TAGS = {each.__struct_config__.tag for each in get_args(FromWorker | FromSupervisor)}
 
 
 def decode(decoder: msgspec.msgpack.Decoder[Kind], frame: bytes) -> Kind | None:

@@ -44,7 +44,7 @@ class OwnerUsers:
             if name is None or self.leases.of(name) != lease:  # An administrator may have freed the user.
                 return self._lend(lease)
         except OSError as error:
-            return f"no system user can be lent to its owner: {error}"
+            return f"cannot assign a system user to its owner: {error}"
         return replace(self._identities[name], lent=(self.leases, lease))
 
     def _lend(self, lease: Lease) -> TaskIdentity | str:
@@ -54,7 +54,7 @@ class OwnerUsers:
         """
         from_workers = sum(other.origin != "scheduler" for other in self.leases.all().values())
         if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:
-            return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are lent: {ADVICE}"
+            return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are in use: {ADVICE}"
         for name, identity in self._identities.items():
             if self.leases.is_free(name):
                 self.leases.lend(name, identity.uid, identity.gid, lease)
@@ -62,4 +62,4 @@ class OwnerUsers:
                     other: user for other, user in self._user_names_by_lease.items() if user != name
                 } | {lease: name}
                 return replace(identity, lent=(self.leases, lease))
-        return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"
+        return f"all {len(self._identities)} system users for tasks on this worker are in use: {ADVICE}"

@@ -156,5 +156,5 @@ class ShimPool:
 
 def _describe_exit(status: int) -> str:
     if status >= 0:
-        return f"exited with code {status}: see the log of the supervisor"
+        return f"exited with code {status}: see the supervisor's log"
     return f"received signal {-status} ({signal.strsignal(-status)})"

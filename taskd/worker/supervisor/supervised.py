@@ -44,12 +44,12 @@ BLOCKED = AttemptProgress(None, "receives no reports from the process that monit
 WAITS_FOR_DIRECTORY = AttemptProgress(
     None, "waits for its directory, which an earlier attempt, `taskd exec` or `taskd fetch` still uses", "starting"
 )
-WAITS_FOR_ROOM = AttemptProgress(None, "waits for room on its disk, until earlier results are uploaded", "starting")
+WAITS_FOR_ROOM = AttemptProgress(None, "waits for disk space until earlier results are uploaded", "starting")
 _DISK_ERRORS = ("DiskFull", "OutputLost")
 READER_SILENT_S = 120.0  # A shim that only reads a directory is killed after this time without progress.
 GONE = error_info(DIRECTORY_GONE, "the directory of the earlier task was removed")
-JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to continue can no longer be used")
-OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user of an earlier setting of [worker] task_user")
+JUST_GONE = error_info(MACHINE_ERROR, "the directory in which it was to resume can no longer be used")
+OF_OTHER_USER = error_info("OtherUser", "it belongs to the system user from an earlier [worker] task_user setting")
 CROWDED_OUT = error_info(MACHINE_ERROR, "it failed while the files of other tasks were filling the disk")
 
 
@@ -375,13 +375,13 @@ class SupervisedProcess:
             self._check_delivery(self._delivery, now)
         elif now >= min(self._timeout_overdue_at, self._kill_overdue_at):
             outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
-            problem = "it did not end in time, and its results are lost"
+            problem = "it did not exit in time, and its results are lost"
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
         elif self._setup is not None:
             if self._setup.is_due(now):
                 self._report_progress(self._setup.report(now))
         elif self.shim is not None and self.start.is_reader and now >= self._last_message_at + READER_SILENT_S:
-            self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "the directory cannot be read in time")))
+            self._abort(Outcome.TIMEOUT, Report(error=error_info("Overdue", "timed out reading the directory")))
         elif self.shim is not None and not self._is_blocked and now >= self._last_message_at + SILENT_S:
             self._progress_before_block = self._progress or NO_PROGRESS
             self._report_progress(BLOCKED)

@@ -74,7 +74,7 @@ def test_a_declared_function_is_still_a_function() -> None:
         ({"backoff": {"first": 1}}, "a backoff must be"),
         ({"backoff": {"initial": "1h", "max": "5m"}}, "at least its `initial`"),
         ({"concurrency": 10}, "only for `async def`"),
-        ({"queue": ""}, "name of a queue"),
+        ({"queue": ""}, "not a valid queue name"),
     ],
 )
 def test_wrong_options_are_refused(options: Any, advice: str) -> None:

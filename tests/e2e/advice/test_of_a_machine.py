@@ -55,7 +55,7 @@ KEYS = {
     ),
     "a rotated key": Case(
         "scheduler; cp key other; taskd key rotate --only-here --grace 0",
-        "read the key: (.*); then on each other machine: taskd key import",
+        "reload the key: (.*); then on each other machine: taskd key import",
         "ADVICE && grep $(taskd key fingerprint | cut -d' ' -f5) log && taskd key import --key-file other <key",
     ),
     "no key yet": Case("taskd key show", "the first `(.*)`", "serve ADVICE && taskd key show"),
@@ -69,7 +69,9 @@ KEYS = {
         r"use (\S+) to replace",
         "taskd key import ADVICE <other && cmp key other",
     ),
-    "half a key": Case(OTHER_KEY + "head -c 40 other | taskd key import", "copy all of it", "taskd key import <other"),
+    "half a key": Case(
+        OTHER_KEY + "head -c 40 other | taskd key import", "copy the whole key", "taskd key import <other"
+    ),
     "a key as a setting": Case(
         OTHER_KEY + "TASKD_NODE_KEY_FILE=$(<other) taskd key show",
         r"file with mode (\d+)",
@@ -100,7 +102,7 @@ TOKENS = {
     ),
     "a token without an end": Case(
         "taskd token create t --expires 0",
-        "leave out --expires",
+        "omit --expires",
         "taskd token create t && taskd token list | grep never",
     ),
     "an access file that exists": Case(
@@ -113,7 +115,7 @@ TOKENS = {
     ),
     "a token without HTTPS": Case(
         "taskd token create t --url https://127.0.0.1:$PORT --output a",
-        r"below \[api\], set (.*), and restart",
+        r"under \[api\], set (.*), and restart",
         r"printf '[api]\nADVICE' | sed s/7711/$PORT/ >c; scheduler && taskd list --access a",
     ),
     "a token for another key": Case(
@@ -160,16 +162,16 @@ BACKUP = "scheduler; taskd submit --name kept true; taskd backup b; "
 IS_KEPT = " && scheduler && taskd show kept"
 STATE = {
     "a restore over a state": Case(
-        BACKUP + "stop; taskd restore b", r"with (\S+) it is moved", "taskd restore b ADVICE" + IS_KEPT
+        BACKUP + "stop; taskd restore b", r"pass (\S+) to move it", "taskd restore b ADVICE" + IS_KEPT
     ),
     "the backup of another node": Case(
         BACKUP + "stop; rm -r state; scheduler --node-id 5; stop; rm state/*/taskd.db*; taskd restore b",
-        r"or with (\S+),",
+        r"or pass (\S+),",
         "taskd restore b ADVICE" + IS_KEPT,
     ),
     "a restore without the key": Case(
         BACKUP + "stop; mv key saved; rm -r state; taskd restore b",
-        "First type `(.*)`",
+        "Run `(.*)` first",
         "ADVICE <saved && taskd restore b" + IS_KEPT,
     ),
     "the key beside a backup": Case(
@@ -205,7 +207,7 @@ STATE = {
     ),
     "a database that is removed in use": Case(
         BACKUP + "rm state/*/taskd.db*; reported 'only copy'",
-        "`taskd backup FILE`. Then stop it, type `(.*?)`",
+        "`taskd backup FILE`. Then stop it, run `(.*?)`",
         "taskd backup FILE && stop && ADVICE" + IS_KEPT,
     ),
     "a damaged database": Case(
@@ -215,7 +217,7 @@ STATE = {
     ),
     "the database of another program": Case(
         "mkdir -p state/scheduler; python -m apsw state/scheduler/taskd.db 'create table t(a)'; scheduler",
-        "a directory of its own",
+        "its own directory",
         "scheduler --state-dir own",
     ),
     "an empty name of the cluster": Case(
@@ -230,7 +232,7 @@ STATE = {
     ),
     "a state in use": Case("scheduler; taskd start --role scheduler", "uses .*: stop it first", "stop; scheduler"),
     "another node id": Case(
-        "scheduler; stop; scheduler --node-id 5", r"its own with (\S+)", "scheduler --node-id 5 ADVICE own"
+        "scheduler; stop; scheduler --node-id 5", r"its own directory with (\S+)", "scheduler --node-id 5 ADVICE own"
     ),
     "a damaged identity": Case(
         "scheduler --node-id 5; stop; echo x >state/scheduler/node.json; scheduler",
@@ -258,7 +260,7 @@ DAEMONS = {
     ),
     "a socket in use": Case(
         "scheduler; taskd start --role scheduler --state-dir own",
-        r"another place with (\S+)",
+        r"another path with (\S+)",
         "TASKD_SOCKET=s scheduler --state-dir own ADVICE s",
     ),
     "a long path of the socket": Case(

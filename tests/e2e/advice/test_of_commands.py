@@ -22,10 +22,10 @@ USAGE = {
         "a new Idempotency-Key",
         "taskd submit --idempotency-key b --wait echo",
     ),
-    "several tasks to enter": Case(SWEEP + "taskd exec last.1-2 true", "name one", "taskd exec last.1 true"),
+    "several tasks to enter": Case(SWEEP + "taskd exec last.1-2 true", "specify one", "taskd exec last.1 true"),
     "an argument that is not UTF-8": Case(
         r"taskd run --send . touch m; taskd exec last echo $'\xff'",
-        "make it, with (.*)",
+        "inside the task, with (.*)",
         r"""test $(taskd exec last -- ADVICE 'printf "\377"') = $'\xff'""",
     ),
     "a port of a task that has ended": Case(
@@ -43,11 +43,11 @@ USAGE = {
     ),
     "two forms of results": Case(
         SWEEP + "taskd results last --csv --json",
-        r"(--\w+) and (--\w+) cannot be combined: give one",
+        r"(--\w+) and (--\w+) cannot be combined: pass only one",
         "taskd results last ADVICE | grep succeeded",
     ),
     "two forms of usage": Case(
-        "taskd usage --csv --json", r"(--\w+) and (--\w+) cannot be combined: give one", "taskd usage ADVICE"
+        "taskd usage --csv --json", r"(--\w+) and (--\w+) cannot be combined: pass only one", "taskd usage ADVICE"
     ),
     "a shell without a terminal": Case(
         "script -qec 'taskd run bash'",
@@ -60,7 +60,7 @@ USAGE = {
         "script -qec 'ADVICE 20 taskd run -t tty; true' | grep /dev/pts",
     ),
     "input beside a terminal": Case(
-        "echo >in; script -qec 'taskd run -t --input in tty'", "leave out --input", "script -qec 'taskd run -t tty'"
+        "echo >in; script -qec 'taskd run -t --input in tty'", "omit --input", "script -qec 'taskd run -t tty'"
     ),
     "a guessed shell": Case("taskd shell", r"on a worker: (.*)\. For", "script -qec 'ADVICE -c tty' | grep /dev/pts"),
     "a long result": Case(
@@ -69,7 +69,7 @@ USAGE = {
         "taskd show last ADVICE | grep 2999",
     ),
     "two things to run": Case(
-        "taskd submit --shell true --type double", "(--shell) .*give one of them", "taskd submit --wait ADVICE true"
+        "taskd submit --shell true --type double", "(--shell) .*pass only one", "taskd submit --wait ADVICE true"
     ),
     "an option after the command": Case(
         "taskd submit echo ran --wait",
@@ -114,27 +114,27 @@ USAGE = {
         SWEEP + "taskd report", "`(.*) ID` shows .* `taskd usage`", "ADVICE last | grep succeeded && taskd usage"
     ),
     "a guessed way to change settings": Case(
-        "taskd config set", "`(.*)` names that file", "ADVICE 2>&1 | grep taskd.toml"
+        "taskd config set", "`(.*)` prints its path", "ADVICE 2>&1 | grep taskd.toml"
     ),
     "the short help": Case(
         "taskd --help", "`(.*)` lists the other commands", "test $(ADVICE | grep -cE '^ +(wait|show|schedule) ') = 3"
     ),
     "an option twice": Case(
-        "taskd run --name a --name b true", r"(\S+) takes one value: give it only once", "taskd run ADVICE b true"
+        "taskd run --name a --name b true", r"(\S+) takes one value: pass it only once", "taskd run ADVICE b true"
     ),
     "an empty filter": Case(
-        "taskd list --name ''", "give a value, or leave the option out", "taskd list --name a && taskd list"
+        "taskd list --name ''", "pass a value, or omit the option", "taskd list --name a && taskd list"
     ),
-    "two tasks to show": Case("taskd submit --name one true; taskd show one two", "name one task", "taskd show one"),
+    "two tasks to show": Case("taskd submit --name one true; taskd show one two", "specify one task", "taskd show one"),
     "an id and a filter": Case(
         "taskd submit --delay 1h true; taskd cancel last --state scheduled",
         r"filters such as (\S+), not both",
         "taskd cancel ADVICE scheduled && taskd show last | grep cancelled",
     ),
-    "nothing to wait for": Case("taskd run true; taskd wait", r"of ids, `(\w+)`, or filters", "taskd wait ADVICE"),
+    "nothing to wait for": Case("taskd run true; taskd wait", r"ID suffixes, `(\w+)`, or filters", "taskd wait ADVICE"),
     "a socket and an access file": Case(
         "touch a; taskd list --socket $TASKD_SOCKET --access a",
-        r"(\S+) names a daemon .* give one",
+        r"(\S+) specifies a local daemon .* pass only one",
         "taskd list ADVICE $TASKD_SOCKET",
     ),
     "both in variables": Case(
@@ -202,7 +202,7 @@ SECRETS = {
     ),
     "a secret that a handler lacks": Case(
         SECRET + "taskd submit --type secret --wait",
-        r"name it in its `(\w+)`",
+        r"add it to its `(\w+)`",
         """echo '{"type": "secret", "ADVICE": {"T": "t"}}' | taskd submit --from-json - --wait && """
         """taskd show last --json | grep '"result": 3,'""",
     ),
@@ -218,7 +218,7 @@ SECRETS = {
     ),
     "a secret that others can read": Case(
         SECRET + "chmod 644 t; taskd run --secret T=t true",
-        r"the mode (\d+)",
+        r"its mode to (\d+)",
         "chmod ADVICE $SECRETS/t; taskd run --secret T=t true",
     ),
 }
@@ -255,12 +255,12 @@ SWEEPS = {
     ),
     "lines from a terminal": Case(
         "script -qec 'taskd submit --each-line - echo {}'",
-        "one line for each task, then Ctrl-D",
+        "one line per task, then Ctrl-D",
         r"printf 'a\nb\n\4' | script -qec 'taskd submit --each-line - --wait echo {}' | grep -o '2 succeeded'",
     ),
     "an empty line": Case(
         r"printf '7\n\n7' >FILE; taskd submit --each-line FILE echo {}",
-        r"it out: (.*) \.\.\.",
+        r"skip it: (.*) \.\.\.",
         "ADVICE --wait test {} = 7",
     ),
     "two uses of the input": Case(
@@ -269,7 +269,9 @@ SWEEPS = {
         "echo 7 >in; echo 7 | taskd submit --each-line - ADVICE in --wait grep {}",
     ),
     "an array in run": Case(
-        SIM + "taskd run --array 1-3 ./sim", "at them: +(.*)", """line='ADVICE'; eval "${line/300/3}" | grep 'ran 3'"""
+        SIM + "taskd run --array 1-3 ./sim",
+        "their output: +(.*)",
+        """line='ADVICE'; eval "${line/300/3}" | grep 'ran 3'""",
     ),
     "the jobs of parallel": Case(
         SIM + "echo a >FILE; taskd submit --jobs 8 ./sim", "concurrently: +(.*)", "ADVICE && taskd wait last"
@@ -280,7 +282,7 @@ SWEEPS = {
         "ADVICE && taskd wait last && taskd run --cpus 4 ./sim",
     ),
     "values with spaces between": Case(
-        "taskd submit --each n=1 2 -- echo {n}", "by commas", "taskd submit --each n=1,2 --wait -- echo {n}"
+        "taskd submit --each n=1 2 -- echo {n}", "with commas", "taskd submit --each n=1,2 --wait -- echo {n}"
     ),
     "files for a falling range": Case(
         "touch f{1..400}; taskd submit --array 4-1 --send f{} cat f{}",
@@ -347,7 +349,7 @@ FILES = {
     ),
     "earlier files in another directory": Case(
         RETURNS_M + "taskd run --after last --after-files --cwd / true",
-        "leave out `cwd`",
+        "omit `cwd`",
         "taskd run --after last --after-files ls inputs",
     ),
     "data that is called inputs": Case(
@@ -416,12 +418,12 @@ FILES = {
     ),
     "a link out of data": Case(
         "mkdir -p top/d; touch top/t; ln -s ../t top/d/l; taskd run --data top/d cat d/l",
-        r"give (\S+) a directory that also has the target",
+        r"pass (\S+) a directory that also contains the target",
         "taskd run ADVICE top cat top/d/l",
     ),
     "a link out of a sent directory": Case(
         "mkdir here d; touch t; ln -s ../t d/l; cd here; taskd run --send ../d true",
-        r"by a copy, or leave it out in (\S+)",
+        r"with a copy, or exclude it in (\S+)",
         "echo l >d/ADVICE; cd here; taskd run --send ../d true",
     ),
     "two sent files of one name": Case(
@@ -452,7 +454,7 @@ FILES = {
     ),
     "data that is also sent": Case(
         "mkdir d; taskd run --data d --send d true",
-        r"in (\S+) and in (\S+): give it only once",
+        r"in both (\S+) and (\S+): specify it only once",
         "taskd run ADVICE d ls d",
     ),
     "many braces": Case(

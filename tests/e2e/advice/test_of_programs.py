@@ -33,7 +33,7 @@ EXECUTOR = {
     ),
     "new processes": Case(
         "Executor(max_tasks_per_child=1)",
-        "make a new Executor",
+        "create a new Executor",
         "assert len({Executor().submit(os.getpid).result() for _ in 'ab'}) == 2",
     ),
     "chunks with retries": Case(
@@ -43,17 +43,17 @@ EXECUTOR = {
     ),
     "an Executor after a fork": Case(
         "pool = Executor()\nos.wait() if os.fork() else pool.submit(abs, 1)",
-        "make another one here",
+        "create a new one here",
         "pool = Executor()\nassert (os.wait()[1] if os.fork() else Executor().submit(abs, 0).result()) == 0",
     ),
     "a context that forks": Case(
         "Executor(mp_context=multiprocessing.get_context('fork'))",
-        "leave out mp_context",
+        "omit mp_context",
         "Executor().submit(abs, 1).result()",
     ),
     "arguments for no initializer": Case(
         "Executor(initargs=['/'])",
-        r"of an (\w+): give one",
+        r"requires an (\w+): pass one",
         "Executor(ADVICE=print, initargs=['/']).submit(abs, 1).result()",
     ),
     "an interpreter and software": Case(
@@ -108,7 +108,7 @@ CLIENT = {
     ),
     "a path as a project": Case(
         "os.mkdir('.git'); Client().submit_command(['true'], project='.')",
-        "give true or false",
+        "expected true or false",
         "Client().submit_command(['true'], project=False).result()",
     ),
     "one path to send": Case(
@@ -210,7 +210,7 @@ REQUESTS = {
     ),
     "an empty selection": Case(
         "api tasks/cancel -d {}",
-        r"give ids, (\w+), (\w+), (\w+), (\w+), labels, (\w+)",
+        r"specify ids, (\w+), (\w+), (\w+), (\w+), labels, (\w+)",
         """api tasks/cancel -d '{"ADVICE": ["queued"]}'""",
     ),
     "a compressed request": Case(

@@ -14,31 +14,29 @@ ADDRESS = """umask 077; mkdir -p settings/taskd; echo 'notify = "json://127.0.0.
 CASES = {
     "sacct as JSON": Case(
         ENDED + "sacct --json",
-        "write (.*), or use --parsable2",
+        "run (.*), or use --parsable2",
         "ADVICE | grep succeeded && sacct --parsable2 | grep '|COMPLETED'",
     ),
     "the script in sacct": Case(
         r"printf '#!/bin/sh\necho 7' >job; sbatch --parsable job >id; sacct --batch-script",
-        "file that (.*) names",
+        "file listed by (.*)",
         "grep 'echo 7' \"$(ADVICE $(<id) | sed -n 's/.*Command=//p')\"",
     ),
-    "a step in sacct": Case(ENDED + "sacct -j $(<id).0", "name only the job", "sacct -j $(<id) | grep COMPLETED"),
+    "a step in sacct": Case(ENDED + "sacct -j $(<id).0", "specify only the job", "sacct -j $(<id) | grep COMPLETED"),
     "a line without quotes": Case(
-        "sbatch --wrap echo 7", "in quotation marks", "sbatch -W -o out --wrap 'echo 7' && grep 7 out"
+        "sbatch --wrap echo 7", "quote the whole command line", "sbatch -W -o out --wrap 'echo 7' && grep 7 out"
     ),
     "a large script": Case(
         r"seq 900000 >data; printf '#!/bin/sh\nwc -l <<END\n' | cat - data | sbatch",
-        "data into a file of its own",
+        "data into a separate file",
         r"printf '#!/bin/sh\nwc -l <data' | sbatch -W -o out && grep 900000 out",
     ),
     "scancel with questions": Case(
         PENDING + "scancel -i --me", r"jobs with (\w+) first", "scancel $(ADVICE -h -o %i)" + IS_CANCELLED
     ),
     "scancel by a key": Case(PENDING + "scancel --wckey=k", "jobs by (.*)", "scancel ADVICE later" + IS_CANCELLED),
-    "scancel of a step": Case(PENDING + "scancel $(<id).0", "name the whole job", "scancel $(<id)" + IS_CANCELLED),
-    "scancel of a name": Case(
-        PENDING + "scancel later", "number that sbatch has printed", "scancel $(<id)" + IS_CANCELLED
-    ),
+    "scancel of a step": Case(PENDING + "scancel $(<id).0", "specify the whole job", "scancel $(<id)" + IS_CANCELLED),
+    "scancel of a name": Case(PENDING + "scancel later", "number that sbatch printed", "scancel $(<id)" + IS_CANCELLED),
     "an update": Case(
         PENDING + "scontrol update job=$(<id) StartTime=now",
         "submit it again. For machines, see (.*)",
@@ -56,21 +54,21 @@ CASES = {
     ),
     "a suspension": Case(
         RUNNING + "scontrol suspend $(<id)",
-        "write (.*) JOB",
+        "run (.*) JOB",
         "ADVICE $(<id) && until grep stopped /proc/$(<pid)/status; do sleep 0.1; done && kill -KILL $(<pid)",
     ),
     "the end of a suspension": Case(
         RUNNING + "kill -STOP $(<pid); scontrol resume $(<id)",
-        "write (.*) JOB",
+        "run (.*) JOB",
         "ADVICE $(<id) && until grep sleeping /proc/$(<pid)/status; do sleep 0.1; done && scancel $(<id)",
     ),
     "a copy of the script": Case(
         "scontrol write batch_script", "with: (.*)", "sbatch -W --wrap 'ADVICE' && grep ^cp FILE"
     ),
-    "a ping": Case("scontrol ping", "write (.*)", "ADVICE | grep worker1"),
-    "an unknown action": Case("scontrol top", r"write (scontrol show) job\|node", "ADVICE node | grep worker1"),
+    "a ping": Case("scontrol ping", "run (.*)", "ADVICE | grep worker1"),
+    "an unknown action": Case("scontrol top", r"run (scontrol show) job\|node", "ADVICE node | grep worker1"),
     "an unknown thing to show": Case(
-        "scontrol show x", r"write scontrol show (\w+)\|(\w+)\|(\w+)\|", "scontrol show ADVICE"
+        "scontrol show x", r"run scontrol show (\w+)\|(\w+)\|(\w+)\|", "scontrol show ADVICE"
     ),
     "no hosts": Case("scontrol show hostnames", "such as (.*)", "scontrol show hostnames ADVICE | grep -x lab4"),
     "too many hosts": Case(
@@ -79,52 +77,52 @@ CASES = {
         "scontrol show hostnames n[1-$(tr -d , <<<ADVICE)] >hosts",
     ),
     "sinfo repeatedly": Case(
-        "sinfo -i 1", "write (.*)", "ADVICE >screen & until grep PARTITION screen; do sleep 0.1; done; kill $!"
+        "sinfo -i 1", "run (.*)", "ADVICE >screen & until grep PARTITION screen; do sleep 0.1; done; kill $!"
     ),
-    "sinfo as JSON": Case("sinfo --json", "write (.*)", """ADVICE | grep '"worker1"'"""),
+    "sinfo as JSON": Case("sinfo --json", "run (.*)", """ADVICE | grep '"worker1"'"""),
     "an argument of sinfo": Case("sinfo gpu", "option: see (.*)", "ADVICE | grep -e --partition"),
     "squeue repeatedly": Case(
-        "squeue -i 1", "write (.*)", "ADVICE >screen & until grep JOBID screen; do sleep 0.1; done; kill $!"
+        "squeue -i 1", "run (.*)", "ADVICE >screen & until grep JOBID screen; do sleep 0.1; done; kill $!"
     ),
     "steps in squeue": Case("squeue --steps", "remove the option", "squeue"),
     "squeue as JSON": Case(
         PENDING + "squeue --json",
-        "write (.*), or choose columns with --Format",
+        "run (.*), or choose columns with --Format",
         """ADVICE | grep '"later"' && squeue --Format name | grep later""",
     ),
     "licenses in squeue": Case("squeue --licenses=a", "remove the option", "squeue"),
     "an unknown state": Case("squeue -t x", r"such as (\w+), (\w+) and (\w+), or (\w+)", "squeue -t ADVICE"),
     "srun alone": Case("srun", "Example: (.*)", "test $(ADVICE | wc -l) = 4"),
     "a step of two parts": Case(
-        "srun true : true", "one srun for each program", "sbatch -W --wrap 'srun true && srun true'"
+        "srun true : true", "one srun per program", "sbatch -W --wrap 'srun true && srun true'"
     ),
     "srun without a terminal": Case("srun --pty echo 7", "remove the option", "srun echo 7 | grep 7"),
     "a step from outside": Case(
-        "srun --jobid=1 true", "put srun into the script", "sbatch -W --wrap 'srun --jobid=$SLURM_JOB_ID true'"
+        "srun --jobid=1 true", "put srun in the script", "sbatch -W --wrap 'srun --jobid=$SLURM_JOB_ID true'"
     ),
     "a removed directory": Case(
-        "mkdir d; cd d; rmdir ../d; sbatch --wrap true", "change to another one", "sbatch -W --wrap true"
+        "mkdir d; cd d; rmdir ../d; sbatch --wrap true", "change to another directory", "sbatch -W --wrap true"
     ),
     "a silent input": Case("mkfifo pipe; srun cat <>pipe", "use a file", "echo 7 >in; srun cat <in | grep 7"),
     "a large input of srun": Case(
-        "truncate -s 17000000 FILE; srun wc -c <FILE", "write (.*)", "srun ADVICE wc -c | grep 17000000"
+        "truncate -s 17000000 FILE; srun wc -c <FILE", "pass (.*)", "srun ADVICE wc -c | grep 17000000"
     ),
     "a partition for GPUs": Case(
         "sbatch -p gpu --wrap true", "add (.*)", "sbatch -W -p gpu ADVICE --wrap 'test $CUDA_VISIBLE_DEVICES -ge 0'"
     ),
     "mail at the start": Case(
         ADDRESS + "sbatch --mail-type=BEGIN --wrap true",
-        r"Write (\w+) or (\w+)",
+        r"Use (\w+) or (\w+)",
         'test -z "$(sbatch -Q -b now+1hour --mail-type=ADVICE --wrap true 2>&1)"',
     ),
     "an unknown kind of mail": Case(
         ADDRESS + "sbatch --mail-type=x --wrap true",
-        r"write (\w+), (\w+), (\w+) or (\w+)",
+        r"use (\w+), (\w+), (\w+) or (\w+)",
         'test -z "$(sbatch -Q -b now+1hour --mail-type=ADVICE --wrap true 2>&1)"',
     ),
     "an unknown limit": Case(
         "sbatch --propagate=x",
-        r"write (\w+), NONE, or some of (.*)",
+        r"use (\w+), NONE, or some of (.*)",
         "ulimit -Sn 321; sbatch -W --propagate=ADVICE --wrap 'test $(ulimit -n) = 321'",
     ),
     "a burst buffer": Case(
@@ -135,7 +133,7 @@ CASES = {
     ),
     "a held job": Case(
         "sbatch --hold",
-        r"write (\S+)TIME",
+        r"pass (\S+)TIME",
         "squeue -j $(sbatch --parsable ADVICEtomorrow --wrap true) | grep BeginTime",
     ),
     "a start in words": Case(
@@ -143,7 +141,7 @@ CASES = {
     ),
     "a license": Case(
         "sbatch -L a",
-        r"write --partition=NAME, after: (.*) N\b",
+        r"pass --partition=NAME, after: (.*) N\b",
         "ADVICE 1 && sbatch -W -a 1-2 --partition=NAME --wrap 'mkdir lock && sleep 0.2 && rmdir lock'",
     ),
     "another user": Case(
@@ -171,12 +169,12 @@ CASES = {
     ),
     "a part of a job": Case("srun --het-group=0 true", "remove the option", "srun true"),
     "a trial of srun": Case(
-        "srun --test-only echo 7", "write (.*)", """eval "$(sed 's/COMMAND/echo 7/' <<<"ADVICE")" | grep accepted"""
+        "srun --test-only echo 7", "run (.*)", """eval "$(sed 's/COMMAND/echo 7/' <<<"ADVICE")" | grep accepted"""
     ),
-    "a program outside of PATH": Case("mkdir d; cp /bin/true d/own; srun own", "write a path", "srun d/own"),
+    "a program outside of PATH": Case("mkdir d; cp /bin/true d/own; srun own", "specify a path", "srun d/own"),
     "fewer tasks in a step": Case(
         "sbatch -W -n2 -o out --wrap 'srun --ntasks-per-node=1 echo'; cat out",
-        "write (.*)",
+        "pass (.*)",
         "sbatch -W -n2 -o out --wrap 'srun ADVICE echo' && test $(wc -l <out) = 1",
     ),
     "a step with more GPUs": Case(
@@ -201,11 +199,11 @@ CASES = {
     ),
     "a huge array": Case(
         "sbatch -a 1-2000000 --wrap true",
-        r"at most (\S+) entries: split it",
+        r"at most (\S+) tasks: split it",
         "n=$(tr -d , <<<ADVICE); sbatch --test-only -a $((n + 1))-$((2 * n)) --wrap true",
     ),
     "the commands of another Slurm": Case(
-        "echo other >sbatch; taskd slurm install .", "a directory of your own", "taskd slurm install own && own/sinfo"
+        "echo other >sbatch; taskd slurm install .", "a separate directory", "taskd slurm install own && own/sinfo"
     ),
 }
 

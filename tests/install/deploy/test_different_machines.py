@@ -93,7 +93,7 @@ def test_the_lines_of_the_readme_make_a_shared_cluster_and_none_is_undone(lab: L
     lab[1].run("rmdir /etc/tmpfiles.d/taskd.conf")
 
     expected = (
-        "ready: lab1 runs tasks for all users in the group taskd. Next: log in again, and type taskd run -- hostname"
+        "ready: lab1 runs tasks for all users in the group taskd. Next: log in again, and run: taskd run -- hostname"
     )
     assert at_login(lab, "anna", shared) == expected
     assert at_login(lab, "anna", "taskd run -- hostname 2>/dev/null") == "lab1"
@@ -121,7 +121,7 @@ def test_one_command_makes_all_machines_ready(lab: Lab) -> None:
     said = lab.anna(". /mnt/mirror.sh && taskd node add lab2 lab3 lab4 lab5")
     print(said)
     assert all(f"{name} ready: " in said for name in NAMES[1:])
-    assert "too, type there: sudo gpasswd -a bert taskd" in said
+    assert "too, run there: sudo gpasswd -a bert taskd" in said
     assert (said.count("from a bundle"), said.count("assembling")) == (3, 1)
     wait_until_up(lab, 6)
 

@@ -132,7 +132,7 @@ def test_the_entries_decide_whether_a_sweep_has_failed(state: str, verdict: str)
 
 def test_a_skipped_task_gets_no_advice_that_cannot_work() -> None:
     message = message_of(MessageSubject("alarm"), [SKIPPED], only_failures=False)
-    assert message.body.splitlines()[-1].startswith("Look: taskd show ")
+    assert message.body.splitlines()[-1].startswith("Details: taskd show ")
 
 
 def test_the_message_about_a_large_array_is_short() -> None:

@@ -42,12 +42,12 @@ def test_repeated_lists_of_jobs_add_up():
 @pytest.mark.parametrize(
     ("word", "advice"),
     [
-        ("--cpus_per_task=2", "write --cpus-per-task"),
-        ("--ntasks-per", "ambiguous: write --ntasks-per-core or"),
+        ("--cpus_per_task=2", "pass --cpus-per-task"),
+        ("--ntasks-per", "ambiguous: pass --ntasks-per-core or"),
         ("-y", "remove it, or see sbatch --help"),
-        ("--mem", "write --mem=SIZE"),
+        ("--mem", "pass --mem=SIZE"),
         ("--parsable=1", "takes no value"),
-        ("--priority=high", "--priority=high: write a whole number"),
+        ("--priority=high", "--priority=high: specify an integer"),
     ],
 )
 def test_an_error_says_what_to_write(word, advice):

@@ -14,20 +14,20 @@ JOB = "100000420"
 REMEDIES = {
     "after": {
         "after the start of a job": Remedy(
-            f"-d after:{JOB}", r"write (\w+) to wait", f"-d ADVICE:{JOB}", [[f"any:{JOB}"]]
+            f"-d after:{JOB}", r"use (\w+) to wait", f"-d ADVICE:{JOB}", [[f"any:{JOB}"]]
         ),
         "after the same entry": Remedy(
             f"-d aftercorr:{JOB}", r"or (\w+):JOB_INDEX", f"-d ADVICE:{JOB}_7", [[f"{JOB}.7"]]
         ),
         "an unknown dependency": Remedy(
             "-d later",
-            r"write (\w+):JOB, (\w+):JOB, (\w+):JOB",
+            r"use (\w+):JOB, (\w+):JOB, (\w+):JOB",
             f"-d ADVICE:{JOB}",
             [[JOB], [f"any:{JOB}"], [f"failed:{JOB}"]],
         ),
         "one of two dependencies": Remedy(
             f"-d afterok:{JOB}_1?afterok:{JOB}_2",
-            "join them by commas",
+            "separate them with commas",
             f"-d afterok:{JOB}_1,afterok:{JOB}_2",
             [[f"{JOB}.1", f"{JOB}.2"]],
         ),
@@ -40,36 +40,34 @@ REMEDIES = {
         "half a range of hosts": Remedy(
             "-x lab[1-", "such as (.*)", "-x ADVICE", [["node not in lab1,lab2,lab3,lab4,lab7,big"]]
         ),
-        "many hosts": Remedy("-N1 -w lab[1-99]", r"write (\S+)", "-N1 ADVICE", [["LABEL"]]),
+        "many hosts": Remedy("-N1 -w lab[1-99]", r"pass (\S+)", "-N1 ADVICE", [["LABEL"]]),
         "a reservation": Remedy("--reservation=big", r"with (\S+) or (\S+)", "ADVICE=big", [["node in big"], ["big"]]),
         "a kind of cluster": Remedy("-C a --cluster-constraint=b", "remove the option", "-C a", [["a"]]),
         "a file of hosts": Remedy("--nodefile=hosts", "machines as (.*)", "ADVICE", [["node in lab1,lab2,lab3,lab4"]]),
-        "the machine of the script": Remedy("--batch=ssd", "write (.*)", "ADVICE=ssd", [["ssd"]]),
+        "the machine of the script": Remedy("--batch=ssd", "pass (.*)", "ADVICE=ssd", [["ssd"]]),
     },
     "gpus": {
         "two types of GPU": Remedy("--gpus=a:b:1", r"such as (\S+) or (\S+)", "ADVICE", [2, 2]),
-        "disk space": Remedy("--gres=gpu:1,tmp:100G", "so remove that", "--gres=gpu:1", [1]),
+        "disk space": Remedy("--gres=gpu:1,tmp:100G", "so omit it", "--gres=gpu:1", [1]),
         "a huge count": Remedy("--gpus=9G", r"at most ([\d,]+)", "--gpus=ADVICE", [1_000_000]),
         "an unknown binding": Remedy(
             "-G2 --gpu-bind=x", r"(\w+):N, (\w+):N, (\w+):LIST or (\w+):LIST", "-G2 --gpu-bind=ADVICE:1", [2] * 4
         ),
-        "GPUs for each socket": Remedy("--gpus-per-socket=2", r"write (\S+)N", "ADVICE2", [2]),
-        "GPUs of two machines": Remedy("--gpus=8 --gpus-per-node=4", "give only (.*)", "ADVICE=8", [8]),
+        "GPUs for each socket": Remedy("--gpus-per-socket=2", r"pass (\S+)N", "ADVICE2", [2]),
+        "GPUs of two machines": Remedy("--gpus=8 --gpus-per-node=4", "pass only (.*)", "ADVICE=8", [8]),
     },
     "cpus": {
-        "a stray word": Remedy("-c 2 cores", "begin a comment with (.)", "-c 2 ADVICE cores", [2]),
-        "a job of two parts": Remedy(
-            "-c 2\n#SBATCH hetjob\n#SBATCH -c 4", "each part as a job of its own", "-c 2", [2]
-        ),
+        "a stray word": Remedy("-c 2 cores", "start comments with (.)", "-c 2 ADVICE cores", [2]),
+        "a job of two parts": Remedy("-c 2\n#SBATCH hetjob\n#SBATCH -c 4", "each part as a separate job", "-c 2", [2]),
         "tasks of two machines": Remedy(
-            "-n 4 --ntasks-per-node=2", r"(\S+) is above (\S+), .* only one of them", "ADVICE=4", [4, 4]
+            "-n 4 --ntasks-per-node=2", r"(\S+) exceeds (\S+), .* only one of them", "ADVICE=4", [4, 4]
         ),
         "a reboot": Remedy("-c 2 --reboot", "remove the option", "-c 2", [2]),
-        "an ambiguous option": Remedy("-G2 --cpus=3", r"write (\S+) or (\S+)", "-G2 ADVICE=3", [6, 3]),
+        "an ambiguous option": Remedy("-G2 --cpus=3", r"pass (\S+) or (\S+)", "-G2 ADVICE=3", [6, 3]),
         "an unknown letter": Remedy("-Zc2", "'-Z' in -Zc2: remove it", "-c2", [2]),
         "tasks for no GPU": Remedy("--ntasks-per-gpu=2", r"add (\S+)N", "--ntasks-per-gpu=2 ADVICE3", [6]),
-        "a fraction": Remedy("-c 1.5", "write a whole number", "-c 2", [2]),
-        "a negative number": Remedy("--mincpus=-2", "not negative", "--mincpus=0", [1]),
+        "a fraction": Remedy("-c 1.5", "specify an integer", "-c 2", [2]),
+        "a negative number": Remedy("--mincpus=-2", "non-negative", "--mincpus=0", [1]),
         "no CPU": Remedy("-c 0", r"of (\d+) or more", "-c ADVICE", [1]),
     },
     "memory": {
@@ -91,7 +89,7 @@ REMEDIES = {
     "name": {
         "an open quotation": Remedy("-J 'a b", "unmatched (.): add", "-J 'a bADVICE", ["a b"]),
         "a tab in a name": Remedy("-J 'a\tb'", "printable characters", "-J 'a b'", ["a b"]),
-        "a missing value": Remedy("-J", "write (.*)", "ADVICE", ["NAME"]),
+        "a missing value": Remedy("-J", "pass (.*)", "ADVICE", ["NAME"]),
     },
     "array": {
         "a falling range": Remedy(
@@ -105,16 +103,16 @@ REMEDIES = {
         ),
     },
     "exclusive": {
-        "exclusive for a user": Remedy("--exclusive=user", r"write (\S+)", "ADVICE", [True]),
+        "exclusive for a user": Remedy("--exclusive=user", r"pass (\S+)", "ADVICE", [True]),
     },
     "on_lost": {
-        "a value for a flag": Remedy("--no-requeue=1", "write (.*)", "ADVICE", ["fail"]),
+        "a value for a flag": Remedy("--no-requeue=1", "pass (.*)", "ADVICE", ["fail"]),
     },
     "appends": {
-        "an unknown mode": Remedy("--open-mode=w", r"write (\w+) or (\w+)", "--open-mode=ADVICE", [True, False]),
+        "an unknown mode": Remedy("--open-mode=w", r"use (\w+) or (\w+)", "--open-mode=ADVICE", [True, False]),
     },
     "environment": {
-        "a file of variables": Remedy("--export-file=f", "write (.*)", "ADVICE", [{"NAME": "value"}]),
+        "a file of variables": Remedy("--export-file=f", "pass (.*)", "ADVICE", [{"NAME": "value"}]),
     },
     "signal": {
         "an unknown signal": Remedy("-t 9 --signal=X", "such as (.*)", "-t 9 --signal=ADVICE", [10]),

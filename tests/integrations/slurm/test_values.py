@@ -39,7 +39,7 @@ def test_array_indexes(text, expected):
 
 @pytest.mark.parametrize("text", ["", "3-1", "1-5:0", "1-99999999999999999999999", "a"])
 def test_wrong_array_indexes(text):
-    with pytest.raises(ValueError, match=r"write numbers|split it"):
+    with pytest.raises(ValueError, match=r"specify numbers|split it"):
         values.array_indexes(text)
 
 
@@ -57,7 +57,7 @@ def test_ranges_of_hosts(text, hosts):
 
 @pytest.mark.parametrize("text", ["lab[1-", "lab[2-1]", "lab[a]", "a[1-9999]b[1-9999]"])
 def test_wrong_ranges_of_hosts(text):
-    with pytest.raises(ValueError, match=r"write names|at most"):
+    with pytest.raises(ValueError, match=r"specify names|at most"):
         hostlist.expand(text)
 
 

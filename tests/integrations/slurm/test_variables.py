@@ -61,5 +61,5 @@ def test_times_follow_slurm_time_format(form: str, day: str, expected: str, monk
 
 def test_a_variable_alone_cancels_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCANCEL_USER", "anna")
-    with pytest.raises(InvalidRequest, match="no job is named"):
+    with pytest.raises(InvalidRequest, match="no job specified"):
         scancel.run([])

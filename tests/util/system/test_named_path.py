@@ -24,7 +24,7 @@ async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.
     await asyncio.to_thread(started.wait)
     with monkeypatch.context() as patch:
         patch.setattr(named_path, "HANGS_S", 0.01)
-        with pytest.raises(DiskHangs, match="no task starts, because the disk of /nfs/secrets does not answer"):
+        with pytest.raises(DiskHangs, match="no task starts, because the disk of /nfs/secrets is not responding"):
             await disk.run(lambda: skipped.append(None))
     assert [problem.kind for problem in disk.problems()] == ["disk"]
 

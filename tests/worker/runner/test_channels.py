@@ -32,5 +32,5 @@ async def test_a_message_that_cannot_be_sent_ends_its_channel() -> None:
         ended = asyncio.get_running_loop().create_future()
         channel = FrameChannel(AsyncioWatcher(), FrameStream(ours), print, ended.set_result)
         channel.send(b"start", [os.open(os.devnull, os.O_RDONLY) for _ in range(254)])  # One more than Linux takes.
-        assert (await ended).startswith("a message could not be sent")
+        assert (await ended).startswith("cannot send a message")
         assert theirs.recv(1) == b""

@@ -336,7 +336,7 @@ async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerStage)
         ("failing", "module failing: ModuleNotFoundError: No module named 'no_such_module_anywhere'"),
         ("no.such.module", "module no.such.module: ModuleNotFoundError: No module named 'no'"),
         ("exiting", "module exiting: SystemExit: this is no module"),
-        ("leaving", "module leaving crashed its process: it ended with exit code 5: this is the end"),
+        ("leaving", "module leaving crashed its process: it exited with code 5: this is the end"),
     ],
 )
 async def test_a_module_that_cannot_be_loaded_is_left_out(tmp_path: Path, module: str, problem: str) -> None:

@@ -101,7 +101,7 @@ async def test_processes_that_die_at_their_start_are_started_again_later(
         assert (await stage.run("crash")).outcome is Outcome.EXIT_NONZERO
         end = await stage.run("mood")
         assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "NoHandler")
-        assert "it ended with exit code 9" in end.error.message
+        assert "it exited with code 9" in end.error.message
         os.unlink(bad)
         await stage.until_whole()
         assert await stage.result("mood") == "good"

@@ -394,7 +394,7 @@ async def test_a_malformed_body_ends_the_call(calls: Calls, chunk_bytes: int) ->
     chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # So large that the head is read before the fault.
     end = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
     assert end.outcome is Outcome.EXCEPTION
-    assert end.error.message.endswith("the body of the answer cannot be read as HTTP")
+    assert end.error.message.endswith("the response body is not valid HTTP")
 
 
 @pytest.mark.parametrize(
@@ -416,7 +416,7 @@ async def test_a_reset_fails_the_call_unless_the_body_is_known_to_be_complete(
 
 async def test_headers_that_are_cut_off_are_not_shown(calls: Calls) -> None:
     end = await call_raw_server(calls, b"HTTP/1.1 200 OK\r\nSet-Cookie: session=secret\r\nContent-Ty")
-    assert end.error.message.endswith("failed: the service closed the connection without a complete answer")
+    assert end.error.message.endswith("failed: the service closed the connection without a complete response")
 
 
 async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.MonkeyPatch, calls: Calls) -> None:

@@ -186,7 +186,7 @@ async def test_a_command_whose_output_cannot_be_kept_fails_with_the_reason(direc
         for script in ("seq 1000; exec sleep 1000", "seq 1000"):
             end = await stage.run(shell=script)
             assert end.outcome in (Outcome.SIGNAL, Outcome.EXCEPTION)
-            assert end.error.message == "the worker cannot keep more than 1000 bytes of its output: File too large"
+            assert end.error.message == "the worker cannot store more than 1000 bytes of its output: File too large"
 
 
 @pytest.mark.parametrize(("parameters", "outcome"), [({}, Outcome.OK), ({"seed": "1"}, Outcome.LOST)])

@@ -97,7 +97,7 @@ def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -
     for mode in (0o604, 0o602, 0o660, 0o644, 0o640, 0o610):
         path.chmod(mode)
         assert "key must belong to root or taskd, and be accessible only to its owner" in vault.refusal("key")
-        assert "give it the mode 600" in vault.refusal("key")
+        assert "set its mode to 600" in vault.refusal("key")
     path.chmod(0o600)
     for mode in (0o602, 0o640):
         (vault.path / "key.access").chmod(mode)
@@ -105,7 +105,7 @@ def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -
     (vault.path / "key.access").chmod(0o600)
     for mode in (0o755, 0o750, 0o710):
         vault.path.chmod(mode)
-        assert "give it the mode 700" in vault.refusal("key"), "its group is everybody who may submit"
+        assert "set its mode to 700" in vault.refusal("key"), "its group is everybody who may submit"
     vault.path.chmod(0o700)
     assert vault.value("key") == VALUE
     if os.geteuid() == 0:
@@ -133,8 +133,8 @@ def test_a_secret_that_is_not_a_small_text_file_is_refused(vault: Vault, tmp_pat
     vault.add("nul", b"a\0b")
     vault.add("large", b"x" * (VALUE_BYTES_MAX + 1))
     assert "cannot be read" in vault.refusal("link")
-    assert "is not a file" in vault.refusal("pipe")
-    assert "is not a file" in vault.refusal("directory")
+    assert "is not a regular file" in vault.refusal("pipe")
+    assert "is not a regular file" in vault.refusal("directory")
     assert "is not text" in vault.refusal("binary")
     assert "NUL" in vault.refusal("nul")
     assert "larger than" in vault.refusal("large")

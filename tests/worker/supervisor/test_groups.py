@@ -86,7 +86,7 @@ def test_cgroups_that_are_not_delegated_are_left_alone(kernel: Kernel, tmp_path:
     assert "no cgroup v2" in str(kernel.delegated())
     kernel.membership.write_text("12:pids:/x\n")
     assert "no cgroup v2" in str(kernel.delegated())
-    assert "no control groups" in str(delegated(kernel.root, tmp_path / "none"))
+    assert "no cgroups" in str(delegated(kernel.root, tmp_path / "none"))
     assert not set(kernel.root.rglob("*")) - set(before)
 
 

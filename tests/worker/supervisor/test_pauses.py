@@ -176,7 +176,7 @@ def test_a_pause_that_is_overdue_ends_and_does_not_count(shim: Shim) -> None:
                 pauses.end_if_overdue()
                 assert program.communicate(b"alive")[0] == b"alive"
 
-        with pytest.raises(TaskdError, match="pause of one minute"):
+        with pytest.raises(TaskdError, match="one-minute pause"):
             hang_in_pause()
 
     shim.run(test)

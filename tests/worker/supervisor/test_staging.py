@@ -222,7 +222,7 @@ async def test_only_small_results_travel_in_the_report(stage, files):
 async def test_results_wait_while_no_scheduler_answers_or_has_space(stage, files):
     files.refusals = [503, 507]
     end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
-    waits = "".join(f"taskd: files have to wait: because of {status}\n" for status in (503, 507))
+    waits = "".join(f"taskd: waiting to upload files: because of {status}\n" for status in (503, 507))
     assert (end.outcome, end.report.stderr_tail.decode(), returned(end, files)) == (Outcome.OK, waits, ["result"])
 
 
@@ -244,7 +244,7 @@ async def test_a_delivery_that_is_ended_names_its_files(stage, files):
     end = await stage.end_of(key)
     assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
     (warning,) = end.report.warnings
-    assert warning == "2 files (19.5KiB), among them result, are only on the worker, because somebody is in a hurry"
+    assert warning == "2 files (19.5KiB), including result, are only on the worker, because somebody is in a hurry"
 
 
 async def test_the_store_is_asked_before_a_huge_file_is_read(stage, files):

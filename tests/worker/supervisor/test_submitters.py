@@ -90,7 +90,7 @@ async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabSt
     for there in (*others, place(closed)["submit_dir"]):
         end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there)
         assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
-        assert "ran in a private directory" in end.report.warnings[0]
+        assert "ran in a scratch directory" in end.report.warnings[0]
         end = await lab.run("echo", "it ran", owner=USER, submit_dir=there._replace(is_required=True))
         assert (end.outcome, end.error.type, end.stdout) == (Outcome.SPAWN_FAILED, NOT_MOUNTED, ""), there
         assert there.path in end.error.message

@@ -98,14 +98,14 @@ PARTITION = jobs.list_option("partition", "r", "partitions")
 NODELIST = jobs.hosts_option("N")
 ALLUSERS = flag("allusers", "a", help="Show the jobs of all users.")
 STARTTIME = Option(
-    "starttime", "S", read=values.past_instant_utc, value="TIME", help="Leave out jobs that ended before this time."
+    "starttime", "S", read=values.past_instant_utc, value="TIME", help="Omit jobs that finished before this time."
 )
 ENDTIME = Option(
     "endtime",
     "E",
     read=values.past_instant_utc,
     value="TIME",
-    help="Leave out jobs that were submitted after this time.",
+    help="Omit jobs submitted after this time.",
 )
 FORMAT = text_option(
     "format",
@@ -114,26 +114,26 @@ FORMAT = text_option(
     aliases=["fields"],
     adds_up=True,
     variable="SACCT_FORMAT",
-    help="The columns, each with a width if needed: JobID,JobName%30,State.",
+    help="Columns to show, each with an optional width: JobID,JobName%30,State.",
 )
 HELPFORMAT = flag("helpformat", "e", help="Print the names of all columns.")
-BRIEF = flag("brief", "b", help="Show only the number, the state and the exit code.")
+BRIEF = flag("brief", "b", help="Show only the job ID, state and exit code.")
 LONG = flag("long", "l", help="Show more columns.")
-NOHEADER = flag("noheader", "n", help="Print no header.")
+NOHEADER = flag("noheader", "n", help="Omit the header.")
 PARSABLE = flag("parsable", "p", help="End each column with |.")
-PARSABLE2 = flag("parsable2", "P", help="Separate the columns by |.")
-DELIMITER = text_option("delimiter", value="TEXT", help="Use this text instead of |.")
-ARRAY = flag("array", help="Show each pending entry of an array on its own line.")
+PARSABLE2 = flag("parsable2", "P", help="Separate columns with |.")
+DELIMITER = text_option("delimiter", value="TEXT", help="Use this delimiter instead of |.")
+ARRAY = flag("array", help="Show each pending array task on its own line.")
 
 COMMAND = Command(
     "sacct",
     "",
-    "List your jobs from today, or those that the options select. Steps have no lines of their own.",
+    "List your jobs from today, or those selected by the options. Steps are not listed.",
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST, ALLUSERS),
         *(STARTTIME, ENDTIME, FORMAT, HELPFORMAT, BRIEF, LONG, NOHEADER, PARSABLE, PARSABLE2, DELIMITER, ARRAY),
-        flag("json", refusal="write taskd list --json, or use --parsable2"),
-        flag("batch-script", "B", refusal="scripts are not shown, so read the file that scontrol show job names"),
+        flag("json", refusal="run taskd list --json, or use --parsable2"),
+        flag("batch-script", "B", refusal="scripts are not shown; read the file listed by scontrol show job"),
         jobs.CLUSTERS,
         flag("allclusters", "L"),
         flag("allocations", "X"),
@@ -149,7 +149,7 @@ def run(arguments: Sequence[str]) -> int:
     """Print the selected jobs as an aligned table, or delimited with --parsable. Return the exit code."""
     given, words = COMMAND.parse(arguments)
     if words:
-        raise InvalidRequest(f"{words[0]} is not an option: to name a job, write --jobs={words[0]}")
+        raise InvalidRequest(f"{words[0]} is not an option: to select a job, pass --jobs={words[0]}")
     if given.get(HELPFORMAT):
         raise HelpRequested("\n".join(field.name for field in FIELDS))
     options = COMMAND.from_environment(os.environ, given)
@@ -175,7 +175,7 @@ def _find(options: GivenOptions) -> list[Job]:
     """Return the jobs selected by the options. Without --jobs, default to the caller's jobs from today."""
     ids = options.get(jobs.JOBS)
     if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
-        print("sacct: warning: steps are not recorded, so name only the job", file=sys.stderr)
+        print("sacct: warning: steps are not recorded, so specify only the job", file=sys.stderr)
         ids = [job_id for job_id in ids if job_id.step in ("", "batch")]
     owners = jobs.owners_of(options, USER)
     if owners is None and ids is None and not options.get(ALLUSERS):
@@ -217,7 +217,7 @@ def _field(text: str) -> AccountingField:
     known = [*FIELDS, *(AccountingField(name, columns.nothing) for name in NOT_MEASURED)]
     fitting = [field for field in known if name and field.name.lower().startswith(name)]
     if not fitting or re.fullmatch(r"(-?[0-9]{1,4})?", width) is None:
-        raise InvalidRequest(f"the field {text} is unknown. The fields are {', '.join(field.name for field in FIELDS)}")
+        raise InvalidRequest(f"unknown field {text}. Valid fields are {', '.join(field.name for field in FIELDS)}")
     field = next((field for field in fitting if field.name.lower() == name), fitting[0])
     return field._replace(width=int(width)) if width else field
 

@@ -76,12 +76,12 @@ def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
     """Read the job script from --wrap, the file given as the first argument, or else standard input."""
     if opt.WRAP in options:
         if words:
-            raise InvalidRequest("--wrap takes no script and no arguments: put the whole line in quotation marks")
+            raise InvalidRequest("--wrap takes no script and no arguments: quote the whole command line")
         return JobScript(f"#!/bin/sh\n{options.text(opt.WRAP)}\n", "wrap", ())
     with open(words[0] if words else 0, encoding="utf-8", errors="surrogateescape", newline="") as file:
         text = file.read(SCRIPT_BYTES_MAX + 1)
     if len(text) > SCRIPT_BYTES_MAX:
-        raise InvalidRequest("the script is larger than 4 MiB: move its data into a file of its own")
+        raise InvalidRequest("the script is larger than 4 MiB: move its data into a separate file")
     return JobScript(text, os.path.abspath(words[0]) if words else "sbatch", words[1:])
 
 
@@ -94,7 +94,7 @@ def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) ->
     options.update(COMMAND.from_environment(environ, given), opt.ALTERNATIVES)
     options.update(given, opt.ALTERNATIVES)
     if foreign and not options.get(opt.IGNORE_PBS):
-        advice = "write them as #SBATCH lines, or add --ignore-pbs"
+        advice = "rewrite them as #SBATCH lines, or add --ignore-pbs"
         if "\n#SBATCH" not in script:
             raise InvalidRequest(f"the script's {foreign} lines are not supported: {advice}")
         job_submission.warn(COMMAND.name, f"the script's {foreign} lines have no effect: {advice}")

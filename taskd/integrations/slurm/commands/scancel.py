@@ -32,16 +32,16 @@ SIGNAL = Option(
     "s",
     read=values.signal_number,
     value="NAME",
-    help="Send this signal to the tasks of srun, and do not cancel the job. KILL cancels it.",
+    help="Send this signal to the srun tasks instead of cancelling the job. KILL cancels it.",
 )
-BATCH = flag("batch", "b", variable="SCANCEL_BATCH", help="Send the signal only to the process of the script.")
+BATCH = flag("batch", "b", variable="SCANCEL_BATCH", help="Send the signal only to the batch script.")
 FULL = flag("full", "f", variable="SCANCEL_FULL", help="Send the signal to all processes of the job.")
 FILTERS = (USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST)
 
 COMMAND = Command(
     "scancel",
     "[JOB...]",
-    "Cancel the jobs that are named and that match all options. They get TERM, and KILL 30 s later. "
+    "Cancel the specified jobs that match all options. They receive TERM, then KILL 30 s later. "
     "Without JOB or --user, only your own jobs are cancelled.",
     [
         *FILTERS,
@@ -50,9 +50,9 @@ COMMAND = Command(
             "interactive",
             "i",
             variable="SCANCEL_INTERACTIVE",
-            refusal="list the jobs with squeue first, and name those to cancel",
+            refusal="list the jobs with squeue first, then specify the ones to cancel",
         ),
-        text_option("wckey", variable="SCANCEL_WCKEY", refusal="these keys are not recorded, so choose jobs by --name"),
+        text_option("wckey", variable="SCANCEL_WCKEY", refusal="these keys are not recorded, so select jobs by --name"),
         jobs.CLUSTERS,
         flag("ctld"),
         flag("hurry", "H"),
@@ -70,10 +70,10 @@ def run(arguments: Sequence[str]) -> int:
     # Environment variables alone select no jobs; otherwise `scancel $JOB` with an empty $JOB could cancel everything.
     has_filter = any(option in given for option in FILTERS)
     if not words and not has_filter:
-        raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
+        raise InvalidRequest("no job specified: run scancel NUMBER, or scancel --me")
     ids = jobs.ids_in(words) if words else None
     if any(job_id.step not in ("", "batch") for job_id in ids or ()):
-        raise InvalidRequest("a single step cannot be named: kill its srun in the script, or name the whole job")
+        raise InvalidRequest("a single step cannot be specified: kill its srun in the script, or specify the whole job")
     owners = jobs.owners_of(options, USER)
     wanted = JobFilter(
         ids=ids,
@@ -163,7 +163,7 @@ def _send_signal(transport: Transport, found: Sequence[Job], number: int, target
         reached.update(json.loads(transport.request(endpoints.signal_jobs(attempts, number, target)))["ids"])
     for job in found:
         if job.id not in reached:
-            yield f"job {columns.job_id(job)} got no signal, because it does not run on a connected machine"
+            yield f"job {columns.job_id(job)} was not signaled because it is not running on a connected machine"
 
 
 def _unknown_numbers(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[int]:

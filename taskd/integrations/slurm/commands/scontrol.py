@@ -30,7 +30,7 @@ ONELINER = flag("oneliner", "o", help="Print each job, node or partition on one 
 COMMAND = Command(
     "scontrol",
     "show job|node|partition|hostnames|hostlist|config [NAME] | requeue JOB...",
-    "Show details, or requeue a running job: it gets TERM, and starts again when it has ended.",
+    "Show details, or requeue a running job: it receives TERM and restarts after it exits.",
     [
         ONELINER,
         text_option("clusters", "M"),
@@ -44,10 +44,10 @@ _INSTEAD = {
     "update": "jobs cannot be changed, so cancel the job and submit it again. For machines, see taskd node --help",
     "hold": "pause the job's whole queue with: taskd queue pause NAME",
     "release": "resume the job's whole queue with: taskd queue resume NAME",
-    "suspend": "write scancel --full --signal=STOP JOB",
-    "resume": "write scancel --full --signal=CONT JOB",
+    "suspend": "run scancel --full --signal=STOP JOB",
+    "resume": "run scancel --full --signal=CONT JOB",
     "write": 'copy the script from inside the job with: cp "$0" FILE',
-    "ping": "write taskd status",
+    "ping": "run taskd status",
 }
 
 
@@ -60,7 +60,7 @@ def run(arguments: Sequence[str]) -> int:
         kind, _, name = words[1].partition("=")
         _show(kind.lower(), name or ",".join(words[2:]), is_one_line=bool(options.get(ONELINER)))
     else:
-        advice = _INSTEAD.get(action, f"write scontrol {COMMAND.arguments}")
+        advice = _INSTEAD.get(action, f"run scontrol {COMMAND.arguments}")
         raise InvalidRequest(f"`scontrol {' '.join(words[:2])}` is not supported: {advice}")
     return 0
 
@@ -83,7 +83,7 @@ def _show(kind: str, name: str, *, is_one_line: bool) -> None:
                 lines = [" ".join(printable(f"{key}={value}") for key, value in line.items()) for line in description]
                 print(" ".join(lines) if is_one_line else "\n   ".join(lines) + "\n")
     else:
-        raise InvalidRequest(f"`scontrol show {kind}` is not supported: write scontrol {COMMAND.arguments}")
+        raise InvalidRequest(f"`scontrol show {kind}` is not supported: run scontrol {COMMAND.arguments}")
 
 
 def _hosts(text: str) -> list[str]:
@@ -93,7 +93,7 @@ def _hosts(text: str) -> list[str]:
     except ValueError as error:
         raise InvalidRequest(f"{text}: {error}") from None
     if not hosts:
-        raise InvalidRequest("the list of hosts is empty: write one, such as lab[1-4]")
+        raise InvalidRequest("the host list is empty: specify one, such as lab[1-4]")
     return hosts
 
 
@@ -143,7 +143,7 @@ def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
     known = {machine.name: machine for machine in machines(transport)}
     for host in _hosts(name) if name else known:
         if host not in known:
-            raise InvalidRequest(f"Node {host} not found: sinfo lists all")
+            raise InvalidRequest(f"Node {host} not found: sinfo lists all nodes")
         machine = known[host]
         yield [
             {"NodeName": host},
@@ -208,7 +208,7 @@ def _requeue(words: Sequence[str]) -> None:
         found = _named_jobs(transport, words)
         attempts = {job.id: job.attempt for job in found if job.slurm_state is RUNNING or job.state == "assigned"}
         if not attempts:
-            advice = "A pending job starts by itself. To repeat a job that has ended: taskd retry NUMBER"
+            advice = "A pending job starts automatically. To rerun a finished job: taskd retry NUMBER"
             raise InvalidRequest(f"only a running job can be requeued. {advice}")
         started_at = time.monotonic()
         while True:
@@ -220,13 +220,13 @@ def _requeue(words: Sequence[str]) -> None:
             current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
             if ended := [job for job in current if job.finished]:
                 raise InvalidRequest(
-                    f"job {columns.job_id(ended[0])} ended before it could be requeued. "
-                    "To repeat it: taskd retry NUMBER"
+                    f"job {columns.job_id(ended[0])} finished before it could be requeued. To rerun it: "
+                    "taskd retry NUMBER"
                 )
             if not any(job.worker_name for job in current):
                 return
             if time.monotonic() > started_at + REQUEUE_S_MAX:
-                raise InvalidRequest("the job still runs: see taskd explain NUMBER")
+                raise InvalidRequest("the job is still running: see taskd explain NUMBER")
 
 
 def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:

@@ -171,23 +171,23 @@ PARTITION = Option(
 )
 NODES = Option("nodes", "n", read=hostlist.expand, value="HOSTS", help="Only these machines.")
 STATES = Option("states", "t", read=values.words, value="STATES", help="Only machines in these states: idle,mix.")
-NODE = flag("Node", "N", help="Print a line for each machine.")
+NODE = flag("Node", "N", help="Print one line per machine.")
 LONG = flag("long", "l", help="Show more columns.")
-SUMMARIZE = flag("summarize", "s", help="Print one line for each partition.")
-LIST_REASONS = flag("list-reasons", "R", help="List the machines that take no jobs, with the reasons.")
-FORMAT = text_option("format", "o", value="FORMAT", variable="SINFO_FORMAT", help="Columns by letters: '%N %c %m %G'.")
-FORMAT_BY_NAMES = text_option("Format", "O", value="NAMES", help="Columns by names: NodeList,Gres,GresUsed.")
+SUMMARIZE = flag("summarize", "s", help="Print one line per partition.")
+LIST_REASONS = flag("list-reasons", "R", help="List the machines that are not accepting jobs, and why.")
+FORMAT = text_option("format", "o", value="FORMAT", variable="SINFO_FORMAT", help="Columns by letter: '%N %c %m %G'.")
+FORMAT_BY_NAMES = text_option("Format", "O", value="NAMES", help="Columns by name: NodeList,Gres,GresUsed.")
 SORT = text_option("sort", "S", value="LETTERS", variable="SINFO_SORT", help="Sort by these columns: P,-c.")
-NOHEADER = flag("noheader", "h", help="Print no header.")
+NOHEADER = flag("noheader", "h", help="Omit the header.")
 
 COMMAND = Command(
     "sinfo",
     "",
-    "List partitions and machines. A partition is a queue, and has all machines.",
+    "List partitions and machines. A partition is a queue and includes all machines.",
     [
         *(PARTITION, NODES, STATES, NODE, LONG, SUMMARIZE, LIST_REASONS, FORMAT, FORMAT_BY_NAMES, SORT, NOHEADER),
-        text_option("iterate", "i", refusal="write watch sinfo"),
-        flag("json", refusal="write taskd node list --json"),
+        text_option("iterate", "i", refusal="run watch sinfo"),
+        flag("json", refusal="run taskd node list --json"),
         text_option("clusters", "M"),
         flag("all", "a"),
         flag("exact", "e"),

@@ -78,26 +78,26 @@ QOS = jobs.qos_option(variable="SQUEUE_QOS")
 NAME = jobs.list_option("name", "n", "names", variable="SQUEUE_NAMES")
 PARTITION = jobs.list_option("partition", "p", "partitions", variable="SQUEUE_PARTITION")
 NODELIST = jobs.hosts_option("w")
-FORMAT = text_option("format", "o", value="FORMAT", variable="SQUEUE_FORMAT", help="Columns by letters: '%.9i %j %T'.")
+FORMAT = text_option("format", "o", value="FORMAT", variable="SQUEUE_FORMAT", help="Columns by letter: '%.9i %j %T'.")
 FORMAT_BY_NAMES = text_option(
-    "Format", "O", value="NAMES", variable="SQUEUE_FORMAT2", help="Columns by names: JobID:12,Name,State."
+    "Format", "O", value="NAMES", variable="SQUEUE_FORMAT2", help="Columns by name: JobID:12,Name,State."
 )
 SORT = text_option("sort", "S", value="LETTERS", variable="SQUEUE_SORT", help="Sort by these columns: P,-M.")
 LONG = flag("long", "l", help="Show more columns.")
-START = flag("start", help="Show pending jobs, with the start time if --begin has set one.")
-ARRAY = flag("array", "r", variable="SQUEUE_ARRAY", help="Show each pending entry of an array on its own line.")
-NOHEADER = flag("noheader", "h", help="Print no header.")
+START = flag("start", help="Show pending jobs, with the start time if --begin set one.")
+ARRAY = flag("array", "r", variable="SQUEUE_ARRAY", help="Show each pending array task on its own line.")
+NOHEADER = flag("noheader", "h", help="Omit the header.")
 
 COMMAND = Command(
     "squeue",
     "",
-    "List the jobs that are waiting or running. With --states, also those that ended in the last five minutes.",
+    "List pending and running jobs. With --states, also those that finished in the last five minutes.",
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATES, NAME, PARTITION, NODELIST),
         *(FORMAT, FORMAT_BY_NAMES, SORT, LONG, START, ARRAY, NOHEADER),
-        text_option("iterate", "i", refusal="write watch squeue"),
+        text_option("iterate", "i", refusal="run watch squeue"),
         text_option("steps", "s", implied="", refusal="steps are not recorded, so remove the option"),
-        flag("json", refusal="write taskd list --json, or choose columns with --Format"),
+        flag("json", refusal="run taskd list --json, or choose columns with --Format"),
         text_option("licenses", "L", variable="SQUEUE_LICENSES", refusal="jobs have no licenses, so remove the option"),
         jobs.CLUSTERS,
         flag("all", "a"),

@@ -15,19 +15,19 @@ def run(arguments: Sequence[str]) -> int:
     """Run the command as a step of the current job, or else as a new job. Return its exit code."""
     options, command = COMMAND.parse(arguments)
     if not command:
-        raise InvalidRequest("no command is given. Example: srun -n 4 hostname")
+        raise InvalidRequest("no command given. Example: srun -n 4 hostname")
     if ":" in command:
-        raise InvalidRequest("heterogeneous steps are not supported: write one srun for each program, or use mpirun")
+        raise InvalidRequest("heterogeneous steps are not supported: use one srun per program, or use mpirun")
     if options.get(opt.PTY):
         from taskd.client.interactive.terminal import has_terminal
 
         if not has_terminal():
             raise InvalidRequest(
-                "--pty needs a terminal: remove the option, or type the command at one, in the foreground"
+                "--pty needs a terminal: remove the option, or run the command in the foreground of a terminal"
             )
     own_job = os.environ.get("SLURM_JOB_ID") if "TASKD_TASK_DIR" in os.environ else None
     if options.get(opt.JOB_ID) not in (None, own_job):
-        raise InvalidRequest("--jobid: a step can only be started from inside its job, so put srun into the script")
+        raise InvalidRequest("--jobid: a step can only be started from inside its job, so put srun in the script")
     if own_job is None:
         from taskd.integrations.slurm.foreground_job import run_as_job
 

@@ -50,7 +50,7 @@ class CallReader:
         """Block until data arrives and return the complete calls, or None at EOF. Raises OSError."""
         data, ancillary, flags, _ = self._stream.recvmsg(READ_BYTES, _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC)
         if flags & socket.MSG_CTRUNC:
-            raise OSError(errno.EMFILE, "this process has too many open files to take the inputs of a call")
+            raise OSError(errno.EMFILE, "this process has too many open files to receive a call's inputs")
         if not data:
             return None
         for _, _, content in ancillary:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     import asyncio
 
 SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
-_NOT_CALLED = ErrorInfo("NotCalled", "an earlier call of its chunk has ended the process with SystemExit")
+_NOT_CALLED = ErrorInfo("NotCalled", "an earlier call in its chunk exited the process with SystemExit")
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode_calls = msgspec.json.Encoder().encode

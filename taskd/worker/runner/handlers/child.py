@@ -269,7 +269,7 @@ class Child:
         return begun if first > begun else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a handler process accepts no calls, and is being replaced", process=self.pid)
+        say(logging.WARNING, "a handler process is not accepting calls and is being replaced", process=self.pid)
         self.has_hung = True
         self.is_leaving = True
         self.kill()
@@ -358,7 +358,7 @@ def _open_once(path: str, opened: dict[str, int]) -> bool:
     try:
         opened[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:  # The handler also gets an error if it reads its inputs.
-        say(logging.ERROR, "the inputs of a call cannot be opened", reason=error.strerror)
+        say(logging.ERROR, "cannot open the inputs of a call", reason=error.strerror)
         return False
     return True
 

@@ -264,6 +264,6 @@ def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     if child.has_hung and sent.number > child.page.last_started:
         return ended(key, Outcome.PREEMPTED, Report())  # The call never started.
     # The message omits the process's stderr, which may contain output from another user's call.
-    why = "was killed, because a call did not end" if child.killed_for else f"died: {status_words(child.status)}"
+    why = "was killed because a call did not stop" if child.killed_for else f"died: {status_words(child.status)}"
     error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
     return ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

@@ -126,7 +126,7 @@ class LeftoverTasks:
 def processes_warning(names: list[str]) -> str:
     """Return the warning for a call that left these processes running."""
     return (
-        f"the handler left processes behind, which were ended together with its process: {_listed(names)}. "
+        f"the handler left processes behind, which were terminated together with its process: {_listed(names)}. "
         "Wait for them in the handler, or start them when the module is imported"
     )
 

@@ -190,7 +190,7 @@ class HandlerPool:
             for problem in self.problems:
                 say(logging.ERROR, "handlers are missing", reason=str(problem))
             for problem in self.broken_code:
-                say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
+                say(logging.ERROR, "cannot load the new handler code; keeping the old code", reason=str(problem))
 
     def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
         """Offer the newly loaded handlers, and reroute the waiting concurrent calls accordingly."""
@@ -422,10 +422,10 @@ class HandlerPool:
         elif child.has_hung:
             pass  # Already logged.
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
-            reason = "a thread that is not a daemon, an atexit hook or a call did not end"
-            say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
+            reason = "a non-daemon thread, an atexit hook or a call did not finish"
+            say(logging.INFO, "a handler process was killed while exiting", process=child.pid, reason=reason)
         elif child.status != 0 and child.is_ready and not self._is_closing:
-            say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
+            say(logging.WARNING, "an idle handler process exited", process=child.pid, reason=end_of(child))
         lost_calls = [number for number in child.outstanding if number < begun]
         if culprit is not None or lost_calls:
             child.has_started_well = True  # It ran calls, so this is not a start failure.
@@ -434,7 +434,7 @@ class HandlerPool:
             # This call may have run and had its result lost in transit, so the attempt must not start again.
             begin = child.outstanding.pop(number)
             self._interrupted_calls.pop(begin.key, None)
-            lost = error_info("ProcessEnded", "the process that ran the handler died before its result had arrived")
+            lost = error_info("ProcessEnded", "the process that ran the handler died before its result arrived")
             self._end_buffer.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
         begins = list(child.outstanding.values())
         child.outstanding.clear()

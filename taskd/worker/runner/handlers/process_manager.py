@@ -286,7 +286,7 @@ class ProcessManager:
             self._start_missing()
         else:
             self._back_off(
-                f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child)
+                f"handler processes exit before they can be used: {end_of(child)}", _is_machine_at_fault(child)
             )
 
     def try_again(self) -> None:
@@ -318,8 +318,8 @@ class ProcessManager:
 
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
         """Kill a process that did not become ready in time, and double the timeout for the next one."""
-        reason = f"{child.page.step or 'its start'} has not ended after {waited_s:.0f} s"
-        say(logging.WARNING, "a handler process did not become ready, and is being replaced", reason=reason)
+        reason = f"{child.page.step or 'its start'} did not finish within {waited_s:.0f} s"
+        say(logging.WARNING, "a handler process did not become ready and is being replaced", reason=reason)
         self._start_timeout_s = min(2 * waited_s, START_S_MAX)
         child.has_started_well = True  # Waiting calls must not fail because of a possibly transient hang.
         child.kill()
@@ -358,7 +358,7 @@ def _why_unusable(ready: Ready) -> list[LoadProblem]:
         return list(ready.problems)
     if ready.handlers:
         return [LoadProblem("a handler has disappeared from the modules", "reload the worker")]
-    return [LoadProblem("the modules have no handlers any more")]
+    return [LoadProblem("the modules no longer have any handlers")]
 
 
 def _is_machine_at_fault(child: Child) -> bool:
@@ -374,8 +374,8 @@ def end_of(child: Child) -> str:
 def status_words(status: int) -> str:
     """Describe an exit code or a negated signal number."""
     if status >= 0:
-        return f"it ended with exit code {status}"
+        return f"it exited with code {status}"
     try:
-        return f"it was ended by {signal.Signals(-status).name}"
+        return f"it was killed by {signal.Signals(-status).name}"
     except ValueError:
-        return f"it was ended by signal {-status}"
+        return f"it was killed by signal {-status}"

@@ -14,7 +14,7 @@ from typing import TextIO
 from taskd.worker.runner.output.memory_capture import STDERR, STDOUT
 
 REPLACED_WARNING = (
-    "output may be missing: this call or another one of its process has replaced sys.stdout or sys.stderr"
+    "output may be missing: this call or another one in its process has replaced sys.stdout or sys.stderr"
 )
 
 

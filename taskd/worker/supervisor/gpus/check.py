@@ -71,9 +71,9 @@ class GpuChecks:
             try:
                 self._start_helper(environment, time_max_s)
             except OSError as error:
-                self._send_unchecked(f"the check of the GPUs cannot be started: {error.strerror}")
+                self._send_unchecked(f"cannot start the GPU check: {error.strerror}")
         elif time.monotonic() - self._started_at > check_s_max:
-            self._send_unchecked(f"the GPU driver does not answer within {check_s_max:g} s")
+            self._send_unchecked(f"the GPU driver did not respond within {check_s_max:g} s")
         else:
             self._send_unchecked("")
 
@@ -111,7 +111,7 @@ class GpuChecks:
             try:
                 report = _decode_report(encoded)
             except msgspec.DecodeError:
-                self._send_unchecked(f"the check of the GPUs ended with status {status}, and without a report")
+                self._send_unchecked(f"the GPU check exited with status {status} and no report")
             else:
                 self._send(self._outside_use.filtered(report))
 

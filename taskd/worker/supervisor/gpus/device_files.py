@@ -107,7 +107,7 @@ def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
             "install nvidia-modprobe on that machine. If it is installed, see why this fails: sudo modprobe nvidia-uvm"
         )
     else:
-        advice = "see the messages of the driver with `sudo dmesg`, or restart that machine"
+        advice = "check the driver's messages with `sudo dmesg`, or restart that machine"
     return Problem("gpu", f"no task gets a GPU, because tasks cannot open {path}: {error.strerror}", advice, "files")
 
 
@@ -117,5 +117,5 @@ def _access_advice(path: str, user: str) -> str:
         group = os.stat(path).st_gid
         if is_gpu_group(group) and group not in os.getgroups():
             command = f"sudo usermod --append --groups {grp.getgrgid(group).gr_name} {user}"
-            return f"type on that machine: {command}; then restart it, so that taskd gets the new group"
-    return f"type on that machine: sudo chgrp render {path} && sudo chmod g+rw {path}; a udev rule makes this permanent"
+            return f"run on that machine: {command}; then restart it, so that taskd gets the new group"
+    return f"run on that machine: sudo chgrp render {path} && sudo chmod g+rw {path}; a udev rule makes this permanent"

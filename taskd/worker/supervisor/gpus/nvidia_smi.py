@@ -35,13 +35,13 @@ _NO_DRIVER_STATUSES = (9, 12)
 
 _RESTART = "restart that machine. `sudo dmesg | grep NVRM` shows the cause"
 _LOAD_DRIVER = (
-    "load the driver with `sudo modprobe nvidia`, or install it again. "
+    "load the driver with `sudo modprobe nvidia`, or reinstall it. "
     "If that machine is not meant to offer GPUs, set [worker] gpus = []"
 )
 # Strings that indicate a driver fault regardless of the exit status, and the remedy for each.
 _REMEDIES = {
     "version mismatch": "the driver was upgraded while the old one was loaded: restart that machine",
-    "GPU requires reset": "when nothing uses the GPU, type `sudo nvidia-smi --gpu-reset`, or restart that machine",
+    "GPU requires reset": "when the GPU is idle, run `sudo nvidia-smi --gpu-reset`, or restart that machine",
     "Insufficient External Power": "check the power cables of the GPU",
     "Driver Not Loaded": _LOAD_DRIVER,
     "GPU is lost": _RESTART,
@@ -84,14 +84,14 @@ class NvidiaSmi:
         if self._is_wsl:  # In WSL, some drivers print this error in every unsupported field.
             text = text.replace("[Unknown Error]", "[N/A]")
         if status < 0 or status in _UNSUPPORTED_STATUSES:
-            raise NoListing(f"fails with status {status}: {_quoted(text)}")
+            raise NoListing(f"failed with status {status}: {_quoted(text)}")
         if fault := _fault(status, text):
             return GpuListing(fault=fault, lacks_driver=status in _NO_DRIVER_STATUSES)
         rows = [row for row in _rows(text, 6) if _number(row[0]) is not None]  # Other lines are warnings.
         if not rows:
-            raise NoListing(f"lists no GPU, and prints {_quoted(text)}")
+            raise NoListing(f"listed no GPUs and printed {_quoted(text)}")
         if len(rows) > GPUS_MAX:
-            raise NoListing(f"lists more than {GPUS_MAX} GPUs")
+            raise NoListing(f"listed more than {GPUS_MAX} GPUs")
         modes = {uuid: _GpuModes(mig, compute) for uuid, mig, compute in _rows(self._optional_query(MODE_QUERY), 3)}
         processes = _rows(self._optional_query(PROCESS_QUERY), 4)
         return GpuListing(
@@ -106,7 +106,7 @@ class NvidiaSmi:
         """
         status, text = self._run(query, CSV)
         if status not in (*_SUCCESS_STATUSES, *_UNSUPPORTED_STATUSES):
-            raise NoListing(f"{query} fails with status {status}")
+            raise NoListing(f"{query} failed with status {status}")
         return text
 
     def _mig_instances(self) -> tuple[str, ...] | None:
@@ -137,7 +137,7 @@ class NvidiaSmi:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-                raise NoListing(f"does not answer within {self._time_max_s:g} s") from None
+                raise NoListing(f"did not respond within {self._time_max_s:g} s") from None
             output.seek(0)
             return _SmiOutput(status, output.read().decode(errors="replace"))
 
@@ -152,7 +152,7 @@ def _fault(status: int, text: str) -> Problem | None:
     if status in _SUCCESS_STATUSES:
         return None
     remedy = _LOAD_DRIVER if status in _NO_DRIVER_STATUSES else _RESTART
-    return _problem(f"fails with status {status}: {_quoted(text)}", remedy)
+    return _problem(f"failed with status {status}: {_quoted(text)}", remedy)
 
 
 def _problem(phrase: str, remedy: str) -> Problem:

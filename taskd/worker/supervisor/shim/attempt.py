@@ -204,7 +204,7 @@ class ShimAttempt:
             and self._config.command_line.runs_as_submitter
         ):
             self._warnings.add(
-                f"the command ran in a private directory, because its worker cannot enter your {wanted.path}"
+                f"the command ran in a scratch directory, because its worker cannot enter your {wanted.path}"
             )
 
     def _close(self) -> None:

@@ -89,7 +89,7 @@ class AttemptSetup:
     def why_no_space(self) -> str:
         """Return a message if the disk of the command's directory or output is full, otherwise ""."""
         for place, name in (
-            (self._config.directory.work, "its private directory"),
+            (self._config.directory.work, "its scratch directory"),
             (self._descriptors.passed[0], "its output"),
         ):
             with contextlib.suppress(OSError):  # The command may have removed its directory.

@@ -152,7 +152,7 @@ def _before_exec_error(join_errno: int) -> NotStarted:
     """Build the error for a child that could not join its cgroup or, if `join_errno` is 0, acquire its terminal."""
     if not join_errno:
         return NotStarted("NoTerminal", "the command cannot take control of its terminal", SETUP_FAILED_STATUS)
-    message = f"the command cannot join its control group: {os.strerror(join_errno)}"
+    message = f"the command cannot join its cgroup: {os.strerror(join_errno)}"
     if join_errno == errno.EACCES:  # Older kernels check the writer's permissions rather than the opener's.
         message += ". This needs Linux 5.16, or a current long-term kernel"
     return NotStarted("NoControlGroup", message, SETUP_FAILED_STATUS)

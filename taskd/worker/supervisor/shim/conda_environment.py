@@ -103,7 +103,7 @@ class CondaPrefix:
         )
         before, _, after = map(_variables_in, output.partition(b"\0\0"))
         if "CONDA_PREFIX" not in after:
-            raise not_built("a script in etc/conda/activate.d of the conda environment has ended its shell")
+            raise not_built("a script in etc/conda/activate.d of the conda environment exited its shell")
         return {name: value for name, value in after.items() - before.items() if name not in _OF_THE_SHELL}
 
     def checksum(self, left_out: Collection[str]) -> int:

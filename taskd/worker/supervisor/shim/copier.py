@@ -117,7 +117,7 @@ class Copier:
         self.pauses.end_if_overdue()
         with contextlib.suppress(OSError):
             if self._chunks.is_disk_too_full:
-                self._abort_upload(SpoolFull("the disk of the worker is nearly full"))
+                self._abort_upload(SpoolFull("the worker's disk is nearly full"))
 
     def problem(self) -> str:
         """Return why the next snapshot is long overdue, or "" if it is not."""
@@ -125,7 +125,7 @@ class Copier:
             return ""
         reason = self._why_delayed or ("the upload is slow" if self._is_sending else "reading its files is slow")
         duration = format_duration(OVERDUE_S)
-        return f"its directory could not be copied for over {duration}{self._largest_part_text}: {reason}"
+        return f"its directory could not be snapshotted for over {duration}{self._largest_part_text}: {reason}"
 
     def is_quiet_for_stop(self, wait_s: float) -> bool:
         """Stop taking snapshots, and return whether the program is quiet enough for SIGTERM. Call this repeatedly.
@@ -173,7 +173,7 @@ class Copier:
         self._may_begin.set()
         self.pauses.forbid()
         if self._thread.is_alive():
-            self._abort_upload(TaskdError("the attempt is ending"))
+            self._abort_upload(TaskdError("the attempt is stopping"))
 
     def _abort_upload(self, error: TaskdError) -> None:
         if (upload := self._upload) is not None:
@@ -195,7 +195,7 @@ class Copier:
             affordable_at = began_at + cost_s / COPY_SHARE
             due_at = max(affordable_at, self._copied_at + COPY_S if is_copied else time.monotonic() + RETRY_S)
             if is_copied and due_at > self._copied_at + OVERDUE_S - QUIET_WAIT_S:
-                self._note_obstacle("more frequent copies would cost more than a twentieth of its time")
+                self._note_obstacle("more frequent snapshots would cost more than 5% of its time")
         if self._quiet_wait_window is not None:
             self._wait_for_quiet_stop(*self._quiet_wait_window)
 
@@ -246,7 +246,7 @@ class Copier:
                         break
             wasted_s = self._cost_s() - cost_before_s
             if self._is_ending.wait(max(self._sample_interval_s, wasted_s / COPY_SHARE)):
-                raise TaskdError("the attempt is ending")
+                raise TaskdError("the attempt is stopping")
             store.on_bytes(0)  # Raises if the upload was aborted meanwhile.
         self._is_sending = True
         self._store(store, taken_at, is_final=False)

@@ -324,7 +324,7 @@ class Installer:
             )
         self._host.report_step(run.step)
         if -end.status in (signal.SIGKILL, signal.SIGTERM):  # This says nothing about the project.
-            raise _machine_error(f"{run.program} was killed by the signal {-end.status}")
+            raise _machine_error(f"{run.program} was killed by signal {-end.status}")
         return end
 
     def _tidy_cache(self, step: SetupStep) -> None:
@@ -361,7 +361,7 @@ class Installer:
 
         A package list failure is also written to a file, so that the other tasks of the array fail without retrying.
         """
-        output = self._without_logins(self._read_log()) or f"{run.program} ended with the status {end.status}"
+        output = self._without_logins(self._read_log()) or f"{run.program} exited with status {end.status}"
         problem = check_disk(self.environments, "Python environments", margin=1)
         # A project build can print anything. That must not make a worker with a healthy disk unavailable to others.
         is_credible = not run.is_own_code or shutil.disk_usage(self.environments).free < BUILD_BYTES_MAX
@@ -371,7 +371,10 @@ class Installer:
         if cause:
             return _machine_error(cause, lacks_room=cause == os.strerror(errno.ENOSPC))
         if "Failed to read `--find-links` directory" in output:
-            output = f"{output.rstrip()}\nThe worker lacks that directory. Remove it from `find-links` in uv's settings"
+            output = (
+                f"{output.rstrip()}\nThe worker does not have that directory. "
+                "Remove it from `find-links` in uv's settings"
+            )
         if run.is_own_code:
             what = "the project cannot be built" if run.is_uv else "the conda environment cannot be activated"
             if run.is_uv and "No module named" in output:

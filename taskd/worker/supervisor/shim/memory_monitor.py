@@ -19,7 +19,7 @@ from taskd.worker.supervisor.shim_messages import memory_full, out_of_memory
 
 MEMORY_STEP = 0.03  # The recent peak is reported to the leader when it changes by this fraction.
 RESERVED_CALL_S = 3.0  # While a handler runs a call with a reservation, CheckMemory arrives at least once a second.
-PERHAPS_KILLED = "the machine ran out of memory just when a large process of this task ended. It may have been killed"
+PERHAPS_KILLED = "the machine ran out of memory just as a large process of this task exited. It may have been killed"
 
 
 class MemoryMonitor:

@@ -93,7 +93,7 @@ class OutputCopier:
                 self._drop_old(self._bytes_max)
         except OSError as error:
             self._has_failed = True
-            problem = f"the worker cannot keep more than {self._size} bytes of its output: {error.strerror}"
+            problem = f"the worker cannot store more than {self._size} bytes of its output: {error.strerror}"
             raise OutputLost(problem) from None
 
     def tail(self) -> tuple[bytes, int]:

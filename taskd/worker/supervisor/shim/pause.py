@@ -140,7 +140,7 @@ class Pauses:
 
     def end_if_overdue(self) -> None:
         if time.monotonic() > self._began_at + PAUSE_S_MAX:
-            self.end("the files that it has open or has just changed cannot be read in a pause of one minute")
+            self.end("its open or recently changed files cannot be read within a one-minute pause")
 
     def end(self, reason: str) -> None:
         """Resume the processes if they are paused. A non-empty `reason` makes the `paused` block fail."""
@@ -156,17 +156,17 @@ class Pauses:
     def held_off(self) -> Iterator[None]:
         """Unpause, and prevent new pauses during the block, because starting a frozen process would block."""
         with self._lock:
-            self.end("`taskd exec` has entered the task")
+            self.end("`taskd exec` entered the task")
             yield
 
     def forbid(self) -> None:
         """Unpause, and make all later pauses fail."""
         self._is_forbidden = True
-        self.end("the attempt is ending")
+        self.end("the attempt is stopping")
 
     def _advance_freezer(self) -> bool:
         """Continue pausing the processes, and return whether all are paused. Raises TaskdError if unpaused early."""
         with self._lock:
             if self._ended_because or self._is_forbidden:
-                raise TaskdError(self._ended_because or "the attempt is ending")
+                raise TaskdError(self._ended_because or "the attempt is stopping")
             return self._freezer.advance()

@@ -161,7 +161,7 @@ class PythonEnvironment:
         if names := installed_files.unrelated_packages(target, modules):
             raise not_built(
                 f"the index and your environment have different programs under the name {', '.join(names)}: "
-                "name the right index in the project, or install the package from its wheel file"
+                "specify the correct index in the project, or install the package from its wheel file"
             )
 
     def _lists_packages(self) -> bool:
@@ -184,7 +184,7 @@ class PythonEnvironment:
             except NotStarted:
                 if present is None:
                     raise
-                self._host.warn(f"this worker cannot download Python {chosen}, and uses Python {present}")
+                self._host.warn(f"this worker cannot download Python {chosen}, so it uses Python {present}")
         self._installer.make_venv(step, [*arguments, self._pythons[present]])
 
     def _add_local_packages(self, venv: str) -> None:

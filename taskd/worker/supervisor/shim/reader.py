@@ -204,7 +204,7 @@ class _StreamSink:
         stream = self._stream
         while not condition():
             if stream.is_closed or self._supervisor.received or self._supervisor.is_closed:
-                raise TaskdError("the transfer was ended")
+                raise TaskdError("the transfer was interrupted")
             writers = [stream.fileno()] if stream.wants_to_write else []
             self._supervisor.wait(None, readers=[stream.fileno()], writers=writers)
             stream.flush()

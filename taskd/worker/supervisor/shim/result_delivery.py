@@ -99,7 +99,7 @@ class ResultDelivery:
         if reason not in self._reported_reasons:
             self._reported_reasons.add(reason)
             self._retention.record_known_files()
-            self._output.write_notice(f"files have to wait: {reason}")
+            self._output.write_notice(f"waiting to upload files: {reason}")
         self._loop.handle_events(RETRY_S)
         if self._supervisor.is_closed:
-            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
+            raise Interrupted(f"the task was stopped while waiting to upload files: {reason}")

@@ -105,7 +105,7 @@ class ResumedDirectory:
             task = short_id(task_of_fence(self.index.fence))
             self._remarks.append(
                 f"Not applied, to protect the task's own files: {self._listed(sent.withheld)}. To apply one, "
-                f"type `tar -cP FILE | taskd exec {task} -- tar -xmP` before the next retry"
+                f"run `tar -cP FILE | taskd exec {task} -- tar -xmP` before the next retry"
             )
         if sent.updated:
             self._remarks.append(f"Your changes apply to {self._listed(sent.updated)}")
@@ -221,7 +221,7 @@ class ResumedDirectory:
 def _read_whole(descriptor: int) -> bytes:
     size_bytes = os.fstat(descriptor).st_size
     if size_bytes > INDEX_BYTES_MAX:
-        raise ProtocolError("the list of the files in its copy is too large")
+        raise ProtocolError("the file list of its snapshot is too large")
     return os.pread(descriptor, size_bytes, 0)
 
 

@@ -140,14 +140,14 @@ class Sessions:
         self.start_command = None
         for session in self._sessions:
             if session is not self._terminals.get(TASK_TERMINAL):
-                session.interrupt("the task has ended")
+                session.interrupt("the task has finished")
         self._forget_ended()
 
     def close(self) -> None:
         for stream in self._handshake_deadlines:
             stream.close()
         for session in self._sessions:
-            session.refuse("the task has ended")
+            session.refuse("the task has finished")
             session.close()
         self.on_task_started(pid=0)  # Closes the task's terminal if no command has taken it.
 
@@ -186,7 +186,7 @@ class Sessions:
         if request.kind in ("terminal", "attach") and request.name in self._terminals:
             session = self._terminals[request.name]
         elif request.kind == "attach":
-            raise ValueError("the terminal has ended")
+            raise ValueError("the terminal is closed")
         elif len(self._sessions) >= SESSIONS_MAX:
             raise ValueError(f"the task already has {SESSIONS_MAX} connections")
         else:
@@ -237,7 +237,7 @@ class Sessions:
             connection.connect((LOOPBACK, port))
             # Another user may have started listening since the check above.
             if not _users_at(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
-                raise ValueError("another user has taken the port of the task")
+                raise ValueError("another user has taken the task's port")
         except (OSError, ValueError):
             connection.close()
             raise
@@ -247,7 +247,7 @@ class Sessions:
         """Start a session's process with `files`, and close the shim's copies of them."""
         try:
             if self.start_command is None:
-                raise ValueError("the task's command is not running: its files or packages may still be on their way")
+                raise ValueError("the task's command is not running: its files or packages may still be downloading")
             shell = "bash" if programs.find_program("bash", os.defpath) else programs.SHELL
             session.pid = self.start_command(
                 request.argv or [shell], {"TERM": request.term} if request.term else {}, files

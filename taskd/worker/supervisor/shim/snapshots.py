@@ -77,7 +77,7 @@ class AttemptSnapshots:
         if self.resumed is None:
             return
         if path := self.resumed.former_paths.find_in_use():
-            text = f"an earlier attempt still runs on this machine, in {path}: start its worker again"
+            text = f"an earlier attempt is still running on this machine, in {path}: start its worker again"
             raise command.NotStarted(MACHINE_ERROR, text, command.SETUP_FAILED_STATUS)
         self.resumed.former_paths.link()
         if error := self._stray_path_error():
@@ -125,7 +125,7 @@ class AttemptSnapshots:
         assert self.resumed is not None
         if not (path := self.resumed.former_paths.find_stray()):
             return None
-        text = f"its former directory {path} exists here, so stored paths could lead to other files than its own"
+        text = f"its former directory {path} exists here, so stored paths could lead to the wrong files"
         return error_info("StrayDirectory", f"{text}: remove it, or retry with a --constraint for another machine")
 
     def upload_final(self, outcome: Outcome, on_progress: Callable[[DeliveryProgress], object], wait: Wait) -> None:
@@ -144,9 +144,7 @@ class AttemptSnapshots:
         try:
             self._copier.copy_last(on_progress, wait)
         except (OSError, TaskdError, Interrupted) as error:
-            self._warnings.add(
-                f"only its worker has the newest state, because no copy could be made: {describe(error)}"
-            )
+            self._warnings.add(f"only its worker has the newest state, because the snapshot failed: {describe(error)}")
         else:
             self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
             self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))

@@ -193,7 +193,7 @@ class TaskSetup:
         package_list = f"{unpacked}/{environment_archive.TOP}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
             raise not_built(
-                f"the archive of its environment lacks {environment_archive.TOP}/{environment_archive.PACKAGES}"
+                f"the archive of its environment is missing {environment_archive.TOP}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
         cached_path = cached[_environment_key(self._transfer.data, project)]
