@@ -80,7 +80,7 @@ class Observer:
         before_s = process_tree.cpu_s(self._program), sum(map(process_tree.cpu_s, ours))
         while time.monotonic() < began_at + 1:
             time.sleep(LOOK_S)
-            if process_tree.stands_still(self._program):
+            if process_tree.is_stopped(self._program):
                 self._paused_at = self._paused_at or time.monotonic()
             elif self._paused_at is not None:
                 self.pauses_s.append(time.monotonic() - self._paused_at)

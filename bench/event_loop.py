@@ -23,7 +23,7 @@ from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 from taskd.scheduler.disk.metadata import SCHEDULE_BYTES, TOTAL_BYTES_MAX
-from taskd.scheduler.shares import share
+from taskd.scheduler.quotas import owner_quota
 from tests.support.cluster import Daemon
 from tests.support.core_world import World, offer
 from tests.support.replicas import replicas
@@ -145,7 +145,7 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 1) as made:
         leader, standby = made.schedulers
-        count = share(TOTAL_BYTES_MAX, 0, may_use_reserve=False) // SCHEDULE_BYTES
+        count = owner_quota(TOTAL_BYTES_MAX, 0, may_use_reserve=False) // SCHEDULE_BYTES
         for number in range(count):
             leader.ok("PUT", f"/v1/schedules/rare{number}", RARE)
         assert len(leader.ok("GET", "/v1/schedules")["schedules"]) == count

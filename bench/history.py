@@ -19,7 +19,7 @@ from bench import figures
 from bench.figures import Figure, seconds
 from bench.takeover import NEVER_BACK
 from taskd.core.tasks.history import HAS_FILES, HISTORY_ROWS_MAX
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.id_times import max_id_at
 from taskd.core.tasks.spec import (
     Attempt,
     FilesSpec,
@@ -35,7 +35,7 @@ from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.sqlite import changes, queries, wire
 from taskd.store.sqlite.schema import open_writer
-from taskd.store.sqlite.store import ENDED_IDS_MAX
+from taskd.store.sqlite.store import PURGEABLE_IDS_MAX
 from tests.support.replicas import Replicas, leader_at, replicas
 
 DAY_S = 86_400.0
@@ -57,7 +57,7 @@ def finished_rows(count: int, first_s: float, last_s: float, commit_id: CommitId
         attempt = Attempt(1, commit_id.term, 1, 11, time_s, time_s, time_s, Outcome.OK, encode(Report(files=files)))
         spec = TaskSpec("command", owner=f"user{number % OWNERS}", argv=("train",), files=FilesSpec(fetch=("out",)))
         state = TaskState.SUCCEEDED if number % 7 else TaskState.FAILED
-        task = Task(last_id_of(time_s)[:6] + b"\x70" + number.to_bytes(9), spec, encode(spec), state, Record([attempt]))
+        task = Task(max_id_at(time_s)[:6] + b"\x70" + number.to_bytes(9), spec, encode(spec), state, Record([attempt]))
         task.finished_s = time_s
         yield task.row(commit_id)
 
@@ -85,11 +85,11 @@ def purge_s(cluster: Replicas, *, reads_all: bool = False) -> float:
             rows = finished_rows(PURGED, before_s - 3600, before_s - 60, old_commits[0])
             database.executemany(changes.INSERT, map(astuple, rows))
         began = time.perf_counter()
-        after = b"\0" if reads_all else last_id_of(before_s - DAY_S)
+        after = b"\0" if reads_all else max_id_at(before_s - DAY_S)
         while after:
-            ids, after = queries.ended(database, before_s, old_commits, after, ENDED_IDS_MAX)
+            ids, after = queries.purgeable_ids(database, before_s, old_commits, after, PURGEABLE_IDS_MAX)
             with database:
-                changes.apply(database, wire.Write(None, [], [], purged=ids))
+                changes.apply_write(database, wire.Write(None, [], [], purged=ids))
         return time.perf_counter() - began
 
 

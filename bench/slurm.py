@@ -11,8 +11,8 @@ from bench import client, figures
 from bench.ceilings import median
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP
-from taskd.integrations.slurm.commands.sbatch import JobScript, job_of
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.commands.sbatch import JobScript, build_job
+from taskd.integrations.slurm.parser import OptionValues
 from tests.support.cluster import Daemon, cluster
 from tests.support.slurm_users import environment_at
 
@@ -40,7 +40,7 @@ def numbers(directory: Path, scale: float) -> Iterator[Figure]:
 
 def long_lists(directory: Path, scale: float) -> Iterator[Figure]:
     """10,000 jobs wait, and are then cancelled. They are submitted in lists, because sbatch would take ten minutes."""
-    task, _ = job_of(JobScript("", "wrap", ()), GivenOptions(), {})
+    task, _ = build_job(JobScript("", "wrap", ()), OptionValues(), {})
     with cluster(directory) as made:
         environment = environment_at(made.head)
         made.head.ok("PUT", "/v1/queues/default", {"paused": True})

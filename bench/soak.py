@@ -248,9 +248,9 @@ def check_stores(made: Replicas, batches: int) -> tuple[Counter[str], list[str]]
                 good = sum(1 for attempt in task.record.attempts if attempt.outcome is Outcome.OK)
                 found[task.id] = (task.state, task.record.decided)
                 if not task.state.is_final:
-                    wrong.append(f"{path}: {task.id.hex()} is {task.state.word}")
+                    wrong.append(f"{path}: {task.id.hex()} is {task.state.display_name}")
                 if (task.state is TaskState.SUCCEEDED) != (good > 0):
-                    wrong.append(f"{path}: {task.id.hex()} is {task.state.word} with {good} results")
+                    wrong.append(f"{path}: {task.id.hex()} is {task.state.display_name} with {good} results")
                 counts["late results"] += max(0, good - 1)
                 counts["attempts"] += len(task.record.attempts)
         wrong += [f"{path}: batch {name} has {count} tasks" for name, count in by_batch.items() if count != BATCH]

@@ -21,7 +21,7 @@ import uvloop
 
 from taskd.config.settings import Config
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, Report, encode, to_thousandths
+from taskd.core.tasks.spec import Outcome, Report, encode, to_milli_units
 from taskd.daemon.worker.usage import REFRESH_S
 from taskd.protocol import messages as msg
 from taskd.transport.keyring import Keys, load_keys
@@ -46,7 +46,7 @@ class Worker:
         self.node = msg.NodeInfo(node_id, f"worker{number}", ("worker",), store_id, os.getpid(), VERSION)
         self.mesh: Mesh | None = None
         self.registered = asyncio.get_running_loop().create_future()
-        self._offer = msg.Offer(slots, {"cpus": to_thousandths(slots)}, {}, ("command", "http"))
+        self._offer = msg.Offer(slots, {"cpus": to_milli_units(slots)}, {}, ("command", "http"))
         self._slots = slots
         self._task_s = task_s
         self._loop = asyncio.get_running_loop()

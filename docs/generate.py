@@ -29,14 +29,14 @@ from taskd.api.endpoints import wait
 from taskd.api.routes import openapi_document
 from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
-from taskd.api.submit import entry_files, validate
+from taskd.api.submit import per_task_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import answers, handler, schedules
+from taskd.client import handler, responses, schedules
 from taskd.client.files import task_files
 from taskd.client.futures import batches, module_upload
 from taskd.client.handler import task_function
 from taskd.config.settings import RELOADABLE, SETTINGS
-from taskd.core.tasks import arrays, bounds, scheduling_class, spec
+from taskd.core.tasks import arrays, scheduling_class, size_limits, spec
 from taskd.core.tasks.history import HISTORY_ROWS_MAX
 from taskd.daemon import file_transfers
 from taskd.errors import NO_DAEMON_EXIT_CODE
@@ -155,7 +155,7 @@ def exit_codes_page() -> Iterator[str]:
             1,
             "An error occurred, a task without an exit code did not succeed, or one of several tasks did not succeed.",
         ),
-        (main.WRONG_CALL, "Usage error: an unknown command or option, or an invalid value."),
+        (main.USAGE_ERROR, "Usage error: an unknown command or option, or an invalid value."),
         (NO_DAEMON_EXIT_CODE, "No daemon is reachable."),
         (
             exit_codes.TIMED_OUT,
@@ -177,12 +177,12 @@ def limits_page() -> Iterator[str]:
         "Per task": [
             ("parameters of a handler or an HTTP call", format_size(spec.PARAMS_BYTES_MAX)),
             ("the result, as JSON", format_size(spec.RESULT_BYTES_MAX)),
-            ("nesting depth of the result", bounds.RESULT_DEPTH_MAX),
-            ("result, error and output tail of one attempt", format_size(bounds.REPORT_BYTES_MAX)),
-            ("the same for all attempts; the oldest are dropped", format_size(bounds.RECORD_BYTES_MAX)),
+            ("nesting depth of the result", size_limits.RESULT_DEPTH_MAX),
+            ("result, error and output tail of one attempt", format_size(size_limits.REPORT_BYTES_MAX)),
+            ("the same for all attempts; the oldest are dropped", format_size(size_limits.RECORD_BYTES_MAX)),
             ("arguments and environment variables combined", format_size(validate.ARGUMENTS_BYTES_MAX)),
             ("one argument or variable", f"{validate.ARGUMENT_BYTES_MAX:,} bytes"),
-            ("the whole task, excluding files", format_size(bounds.SPEC_BYTES_MAX)),
+            ("the whole task, excluding files", format_size(size_limits.SPEC_BYTES_MAX)),
             ("the value of a secret", format_size(secrets.VALUE_BYTES_MAX)),
             ("retries", limits.RETRIES_MAX),
             ("priority", f"from {-limits.PRIORITY_MAX:,} to {limits.PRIORITY_MAX:,}"),
@@ -193,13 +193,13 @@ def limits_page() -> Iterator[str]:
             ("characters in a progress message", messages.PROGRESS_CHARS_MAX),
         ],
         "Arrays and parameter sweeps": [
-            ("tasks per array", limits.ENTRIES_MAX),
-            ("highest array index", arrays.NUMBER_MAX),
+            ("tasks per array", limits.ARRAY_TASKS_MAX),
+            ("highest array index", arrays.ARRAY_INDEX_MAX),
             ("named parameters (`--each`)", placeholders.NAMES_MAX),
-            ("one array task", format_size(array_requests.ENTRY_BYTES_MAX)),
-            ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
+            ("one array task", format_size(array_requests.ARRAY_TASK_BYTES_MAX)),
+            ("the whole array, with its items and paths", format_size(size_limits.ARRAY_SPEC_BYTES_MAX)),
             ("all items of one array, compressed", format_size(limits.ITEMS_BYTES_MAX)),
-            ("distinct paths sent with `--send {NAME}`", entry_files.ENTRY_PATHS_MAX),
+            ("distinct paths sent with `--send {NAME}`", per_task_files.PER_TASK_PATHS_MAX),
         ],
         "Files": [
             (
@@ -208,7 +208,7 @@ def limits_page() -> Iterator[str]:
             ),
             (
                 "files and directories in `--send` and `--project` combined, in one `--data`, and in a result",
-                archive.NAMES_MAX,
+                archive.MEMBERS_MAX,
             ),
             ("holes in all sparse files of a `--resume` snapshot", format_size(capture.HOLE_BYTES_MAX)),
             ("directory depth", archive.DEPTH_MAX),
@@ -231,7 +231,7 @@ def limits_page() -> Iterator[str]:
             ("the compressed items of all unfinished arrays", format_size(admission.ITEMS_BYTES_MAX)),
             ("scheduling classes of unfinished tasks", scheduling_class.CLASSES_MAX),
             ("named limits in use", admission.LIMITS_MAX),
-            ("Slurm array tasks per day", admission.JOB_ENTRIES_MAX),
+            ("Slurm array tasks per day", admission.JOB_ARRAY_TASKS_MAX),
             ("schedules and queue settings combined", format_size(metadata.TOTAL_BYTES_MAX)),
             ("free disk space below which new tasks are rejected", setting("scheduler.free_disk_min_bytes")),
             (
@@ -267,7 +267,7 @@ def slurm_commands_page() -> Iterator[str]:
         yield f"`{command.name} [OPTION...] {command.arguments}`".replace(" `", "`")
         yield escaped(command.summary)
         working = [option for option in command.options if option.help]
-        refused = [option for option in command.options if option.refusal]
+        refused = [option for option in command.options if option.rejection]
         if module is srun:
             yield "It accepts the `sbatch` options that are not specific to scripts, plus these:"
             working = [option for option in working if option not in sbatch.COMMAND.options]
@@ -278,8 +278,8 @@ def slurm_commands_page() -> Iterator[str]:
         ]
         yield table(("option", "effect", "variable"), rows)
         if refused:
-            yield table(("unsupported", "alternative"), [(f"`--{it.name}`", escaped(it.refusal)) for it in refused])
-        ignored = [f"`--{option.name}`" for option in command.options if not (option.help or option.refusal)]
+            yield table(("unsupported", "alternative"), [(f"`--{it.name}`", escaped(it.rejection)) for it in refused])
+        ignored = [f"`--{option.name}`" for option in command.options if not (option.help or option.rejection)]
         yield f"Accepted but ignored: {', '.join(ignored)}."
         if module in (squeue, sinfo):
             columns = [(f"`%{it.letter}`" if it.letter else "", ", ".join(it.names), it.title) for it in module.COLUMNS]
@@ -432,14 +432,14 @@ def answers_by_module() -> dict[str, list[type]]:
     found: dict[str, list[type]] = {}
     hints = [
         decode.__self__.type
-        for decode in vars(answers).values()
+        for decode in vars(responses).values()
         if inspect.isbuiltin(decode) and isinstance(decode.__self__, msgspec.json.Decoder)
     ]
     for hint in hints:
         hints += get_args(hint)
         if isinstance(hint, type) and issubclass(hint, ResponseBody):
             hints += get_type_hints(hint).values()
-            if hint is not answers.Result and hint not in found.setdefault(hint.__module__, []):
+            if hint is not responses.Result and hint not in found.setdefault(hint.__module__, []):
                 found[hint.__module__].append(hint)
     return {module: sorted(found[module], key=lambda answer: answer.__name__) for module in sorted(found)}
 

@@ -19,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from taskd.install.unit_files import NEEDRESTART, PROGRAM, files, settings_file
+from taskd.install.unit_files import NEEDRESTART, PROGRAM, service_files, settings_file
 from taskd.version import VERSION
 
 HERE = Path(__file__).parent
@@ -87,7 +87,7 @@ def _fill(tree: Path, program: Path) -> None:
     link = tree / PROGRAM.lstrip("/")
     link.parent.mkdir(parents=True)
     link.symlink_to("../lib/taskd/current/taskd")  # debian/postinst makes `current`.
-    for file in files([PROGRAM], is_package=True):
+    for file in service_files([PROGRAM], is_package=True):
         _write(tree / file.path, file.text)
     # debian/postinst copies the settings. They are not a conffile, because `taskd install` writes them too.
     _write(tree / "usr/share/taskd/taskd.toml", settings_file().text)

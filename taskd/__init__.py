@@ -28,7 +28,7 @@ __all__ = [
     "task",
 ]
 
-_HOMES = {
+_LAZY_EXPORTS = {
     "AsyncClient": "taskd.client",
     "Client": "taskd.client",
     "Executor": "taskd.client.futures.executor",
@@ -41,10 +41,10 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
-    if home is None:
+    module_name = _LAZY_EXPORTS.get(name)
+    if module_name is None:
         raise AttributeError(f"module 'taskd' has no attribute {name!r}")
-    return getattr(import_module(home), name)
+    return getattr(import_module(module_name), name)
 
 
 def __dir__() -> list[str]:

@@ -34,29 +34,31 @@ from zeroconf import (
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from taskd.protocol.messages import NodeInfo
-from taskd.transport.connection import address_text
+from taskd.transport.connection import format_address
 
 SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
 RETRY_S_MAX = 60.0
-ASK_S_MIN = 30.0
-ASK_S_MAX = 60.0  # The interval between query rounds is jittered so that nodes do not synchronize.
-ASK_ALONE_S = 15.0  # Used while no leader is connected. A round takes 14 s.
+QUERY_INTERVAL_S_MIN = 30.0
+QUERY_INTERVAL_S_MAX = 60.0  # The interval between query rounds is jittered so that nodes do not synchronize.
+LEADERLESS_QUERY_INTERVAL_S = 15.0  # Used while no leader is connected. A round takes 14 s.
 RESOLVE_TIMEOUT_MS = 3000
 RESOLVING_MAX = 64  # Concurrent name lookups. Any machine on the LAN can announce any number of names.
 NAMES_MAX = 256  # Tracked announcements.
 ADDRESSES_PER_NAME_MAX = 8
 IGNORED_LOGGED_MAX = 16  # Ignored addresses logged per process lifetime.
-GUARD_S = 1.0
-HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
-HEARD_KEPT_MAX = 20_000  # Names of any service in the mDNS library's cache.
-_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store ID.
+FLOOD_CHECK_S = 1.0
+RECORDS_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
+CACHED_NAMES_MAX = 20_000  # Names of any service in the mDNS library's cache.
+_INSTANCE_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store ID.
 _CLUSTER_NAME = re.compile(r"[\w.-]{1,63}", re.ASCII)  # Untrusted input that is shown to users.
 # Container and VM bridges and tunnels, which do not lead to other machines on the LAN.
-_VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)")
+_VIRTUAL_INTERFACE = re.compile(
+    r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|incus|kube|vmnet|vboxnet|tap|zt)"
+)
 
 
-class HintTaker(Protocol):
+class HintReceiver(Protocol):
     """The part of the mesh that discovery uses: it receives hints about scheduler addresses."""
 
     port: int
@@ -65,15 +67,15 @@ class HintTaker(Protocol):
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None: ...
     def remove_hint(self, node_id: int, name: str) -> None: ...
-    def add_twin(self, addresses: Sequence[str]) -> None: ...
-    def add_stranger(self, address: str, cluster: str = "") -> None: ...
+    def add_duplicate_node(self, addresses: Sequence[str]) -> None: ...
+    def add_foreign_node(self, address: str, cluster: str = "") -> None: ...
 
 
 Adapters = Iterable[ifaddr.Adapter]
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class _OwnAddress(NamedTuple):
+class _LocalAddress(NamedTuple):
     """A local IP address and its interface."""
 
     text: str
@@ -84,23 +86,23 @@ class _OwnAddress(NamedTuple):
     interface_index: int | None
 
 
-def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
+def lan_addresses(interfaces: Sequence[str] = (), adapters: Adapters | None = None) -> list[str]:
     """Return the addresses of `interfaces` or, by default, of all interfaces that lead to other machines.
 
     Falls back to the loopback addresses if there are none.
     """
     found: list[str] = []
     loopback: list[str] = []
-    for text, _, interface, _ in _own_addresses(adapters):
+    for text, _, interface, _ in _local_addresses(adapters):
         address = ipaddress.ip_address(text)
-        if wanted:
-            if interface in wanted or text in wanted:
+        if interfaces:
+            if interface in interfaces or text in interfaces:
                 found.append(text)
         elif address.is_loopback:
             loopback.append(text)
         elif address.version == 6 and address.is_link_local:
             continue  # A link-local address is unusable without an interface name.
-        elif not _VIRTUAL.match(interface):
+        elif not _VIRTUAL_INTERFACE.match(interface):
             found.append(text)
     return sorted(set(found or loopback))
 
@@ -108,27 +110,27 @@ def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) 
 def networks(addresses: Sequence[str], adapters: Adapters | None = None) -> list[Network]:
     """Return the networks that these local addresses belong to."""
     return [
-        ipaddress.ip_network(f"{own.text}/{own.prefix_bits}", strict=False)
-        for own in _own_addresses(adapters)
-        if own.text in addresses
+        ipaddress.ip_network(f"{local.text}/{local.prefix_bits}", strict=False)
+        for local in _local_addresses(adapters)
+        if local.text in addresses
     ]
 
 
-def _addresses_in_use(wanted: Sequence[str]) -> set[_OwnAddress]:
+def _addresses_in_use(interfaces: Sequence[str]) -> set[_LocalAddress]:
     """Return `lan_addresses` with their interfaces. mDNS must restart whenever this set changes."""
     adapters = list(ifaddr.get_adapters())
-    addresses = lan_addresses(wanted, adapters)
-    return {own for own in _own_addresses(adapters) if own.text in addresses}
+    addresses = lan_addresses(interfaces, adapters)
+    return {local for local in _local_addresses(adapters) if local.text in addresses}
 
 
-def _own_addresses(adapters: Adapters | None) -> Iterator[_OwnAddress]:
+def _local_addresses(adapters: Adapters | None) -> Iterator[_LocalAddress]:
     for adapter in ifaddr.get_adapters() if adapters is None else adapters:
         for ip in adapter.ips:
             text = ip.ip if isinstance(ip.ip, str) else ip.ip[0]
-            yield _OwnAddress(text, ip.network_prefix, adapter.name, adapter.index)
+            yield _LocalAddress(text, ip.network_prefix, adapter.name, adapter.index)
 
 
-def may_dial(address: str, ours: Iterable[Network]) -> bool:
+def can_dial(address: str, local_networks: Iterable[Network]) -> bool:
     """Whether an announced address is safe to dial: it must be private or in a local network.
 
     Otherwise an attacker could make every node on a LAN connect to Internet hosts or to its own loopback services.
@@ -137,21 +139,24 @@ def may_dial(address: str, ours: Iterable[Network]) -> bool:
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
         return False
     if ip.is_loopback or ip.is_global:
-        return any(ip in network for network in ours)
+        return any(ip in network for network in local_networks)
     return True
 
 
-def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
+def detect_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
     """Return whether a scheduler of any cluster responds within `listen_s`. Blocking. Raises OSError."""
-    heard = threading.Event()
+    detected = threading.Event()
 
-    def note(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-        if state_change is not ServiceStateChange.Removed and _NAME.fullmatch(_instance_name(name)) is not None:
-            heard.set()
+    def on_change(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+        if (
+            state_change is not ServiceStateChange.Removed
+            and _INSTANCE_NAME.fullmatch(_instance_name(name)) is not None
+        ):
+            detected.set()
 
     with closing(Zeroconf(interfaces=list(addresses), ip_version=_ip_version(list(addresses)))) as zeroconf:
-        ServiceBrowser(zeroconf, SERVICE, handlers=[note])
-        return heard.wait(listen_s)
+        ServiceBrowser(zeroconf, SERVICE, handlers=[on_change])
+        return detected.wait(listen_s)
 
 
 class Discovery:
@@ -161,7 +166,7 @@ class Discovery:
         self,
         node: NodeInfo,
         fingerprints: Callable[[], tuple[str, ...]],
-        mesh: HintTaker,
+        mesh: HintReceiver,
         interfaces: Sequence[str],
         log: Callable[..., None],
         has_leader: Callable[[], bool],
@@ -177,8 +182,8 @@ class Discovery:
         self._ids_by_name: dict[str, int] = {}
         self._networks: list[Network] = []
         self._logged_as_ignored: set[str] = set()
-        self._problem = ""
-        self._has_logged_other = False  # a cluster with another key or name was found
+        self._last_error = ""
+        self._has_logged_other_cluster = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
         """Announce and listen until canceled, restarting whenever addresses or interfaces change."""
@@ -188,8 +193,8 @@ class Discovery:
                 await self._serve(_addresses_in_use(self._interfaces))
                 retry_s = RESCAN_S
             except (OSError, ZeroconfError, AssertionError, RuntimeError) as error:
-                if str(error) != self._problem:
-                    self._problem = str(error)
+                if str(error) != self._last_error:
+                    self._last_error = str(error)
                     self._log(
                         "warning",
                         "mDNS is not working; only schedulers listed in [network] join will be found",
@@ -198,9 +203,9 @@ class Discovery:
                 await asyncio.sleep(retry_s)
                 retry_s = min(retry_s * 2, RETRY_S_MAX)
 
-    async def _serve(self, in_use: set[_OwnAddress]) -> None:
+    async def _serve(self, in_use: set[_LocalAddress]) -> None:
         """Announce and listen until mDNS needs a restart."""
-        addresses = sorted({own.text for own in in_use})
+        addresses = sorted({local.text for local in in_use})
         if not addresses:
             raise OSError("no network interface has an address")
         self._networks = networks(addresses)
@@ -212,11 +217,11 @@ class Discovery:
             await self._start_queries(zeroconf.zeroconf)
             if "scheduler" in self._node.roles:
                 # Our instance name is unique, so checking for conflicts would only cost a second.
-                await zeroconf.async_register_service(self._announcement(addresses), cooperating_responders=True)
-            if self._problem:
-                self._problem = ""
+                await zeroconf.async_register_service(self._build_announcement(addresses), cooperating_responders=True)
+            if self._last_error:
+                self._last_error = ""
                 self._log("info", "mDNS is working again")
-            await self._until_changed(zeroconf.zeroconf, in_use)
+            await self._wait_for_change(zeroconf.zeroconf, in_use)
         finally:
             for task in self._resolving:
                 task.cancel()
@@ -231,12 +236,12 @@ class Discovery:
 
     async def _start_queries(self, zeroconf: Zeroconf) -> None:
         """Start a round of queries. Known schedulers are reported again, so they are dialed immediately."""
-        before = self._browser
+        previous_browser = self._browser
         self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
-        if before is not None:
-            await before.async_cancel()
+        if previous_browser is not None:
+            await previous_browser.async_cancel()
 
-    async def _until_changed(self, zeroconf: Zeroconf, in_use: set[_OwnAddress]) -> None:
+    async def _wait_for_change(self, zeroconf: Zeroconf, in_use: set[_LocalAddress]) -> None:
         """Query periodically until the local addresses, interfaces or cluster keys change.
 
         Raises OSError if the LAN is flooded with announcements.
@@ -245,18 +250,18 @@ class Discovery:
         fingerprints = self._fingerprints()
         zeroconf.add_listener(records, None)
         rescanned_at = queried_at = asyncio.get_running_loop().time()
-        query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
+        query_interval_s = uniform(QUERY_INTERVAL_S_MIN, QUERY_INTERVAL_S_MAX)  # noqa: S311  # not a secret
         while True:
-            await asyncio.sleep(GUARD_S)
-            if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
+            await asyncio.sleep(FLOOD_CHECK_S)
+            if records.count > RECORDS_PER_S_MAX * FLOOD_CHECK_S or len(zeroconf.cache.names()) > CACHED_NAMES_MAX:
                 raise OSError("the LAN is flooded with mDNS announcements: ignoring them for a while")
             records.count = 0
             if self._fingerprints() != fingerprints:
                 return
             now = asyncio.get_running_loop().time()
-            if now - queried_at >= (query_interval_s if self._has_leader() else ASK_ALONE_S):
+            if now - queried_at >= (query_interval_s if self._has_leader() else LEADERLESS_QUERY_INTERVAL_S):
                 queried_at = now
-                query_interval_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
+                query_interval_s = uniform(QUERY_INTERVAL_S_MIN, QUERY_INTERVAL_S_MAX)  # noqa: S311
                 await self._start_queries(zeroconf)
             if now - rescanned_at >= RESCAN_S:
                 rescanned_at = now
@@ -264,7 +269,7 @@ class Discovery:
                     self._log("info", "local addresses or interfaces changed")
                     return
 
-    def _announcement(self, addresses: list[str]) -> ServiceInfo:
+    def _build_announcement(self, addresses: list[str]) -> ServiceInfo:
         """Build this scheduler's mDNS record from its listen addresses, falling back to `addresses`."""
         name = self._node.store_id.hex()
         properties = {
@@ -290,7 +295,7 @@ class Discovery:
             if node_id is not None:
                 self._mesh.remove_hint(node_id, _instance_name(name))
             return
-        if _NAME.fullmatch(_instance_name(name)) is None:
+        if _INSTANCE_NAME.fullmatch(_instance_name(name)) is None:
             return  # taskd nodes use their store ID as the instance name.
         if len(self._resolving) >= RESOLVING_MAX or (
             name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
@@ -307,10 +312,10 @@ class Discovery:
         """
         info = AsyncServiceInfo(SERVICE, name)
         try:
-            is_known = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
+            is_resolved = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
         except (OSError, ZeroconfError, AssertionError):  # The network is down, which `run` detects.
             return
-        if not is_known or not info.port:
+        if not is_resolved or not info.port:
             return
         fingerprints = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
         has_our_key = bool(set(fingerprints) & set(self._fingerprints()))
@@ -318,7 +323,7 @@ class Discovery:
         cluster = (info.properties.get(b"name") or b"").decode(errors="replace")
         if not has_our_key or (_CLUSTER_NAME.fullmatch(cluster) and cluster != self._mesh.cluster):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
-            self._mesh.add_stranger(address, cluster if has_our_key else "")
+            self._mesh.add_foreign_node(address, cluster if has_our_key else "")
             self._log_other_cluster(address)
             return
         self._report_member(name, info, info.port)
@@ -330,18 +335,18 @@ class Discovery:
         except ValueError:
             return
         addresses = info.parsed_scoped_addresses(IPVersion.All)[:ADDRESSES_PER_NAME_MAX]
-        ignored = [address for address in addresses if not may_dial(address, self._networks)]
-        dialable = [address_text(address, port) for address in addresses if address not in ignored]
+        ignored = [address for address in addresses if not can_dial(address, self._networks)]
+        dialable = [format_address(address, port) for address in addresses if address not in ignored]
         if node_id != self._node.node_id:
             for address in ignored:
-                self._log_ignored(address_text(address, port), has_other_address=bool(dialable))
+                self._log_ignored(format_address(address, port), has_other_address=bool(dialable))
         if not 0 < node_id < 1 << 63 or not dialable:
             return
         if node_id == self._node.node_id:
             has_our_store = _instance_name(name) == self._node.store_id.hex()
             is_this_process = has_our_store and info.properties.get(b"boot") == str(self._node.boot).encode()
             if not is_this_process:
-                self._mesh.add_twin(dialable)
+                self._mesh.add_duplicate_node(dialable)
             return
         previous_id = self._ids_by_name.get(name)
         if previous_id not in (None, node_id):
@@ -354,13 +359,13 @@ class Discovery:
 
         Workers that are connected to a leader log nothing.
         """
-        if self._has_logged_other:
+        if self._has_logged_other_cluster:
             return
         if "scheduler" not in self._node.roles and self._has_leader():
             return
-        self._has_logged_other = True
-        is_here = address in lan_addresses(self._interfaces)
-        where = "on this machine" if is_here else "on this network"
+        self._has_logged_other_cluster = True
+        is_local = address in lan_addresses(self._interfaces)
+        where = "on this machine" if is_local else "on this network"
         self._log("info", f"another cluster runs {where}", address=address)
 
     def _log_ignored(self, address: str, *, has_other_address: bool) -> None:

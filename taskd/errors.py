@@ -11,7 +11,7 @@ from typing import Any
 
 NO_DAEMON_EXIT_CODE = 3  # exit code of a command that fails with NoDaemon
 
-NO_ANSWER_TYPE = "NoAnswer"  # Error type of an HTTP call that was abandoned before the service responded.
+NO_RESPONSE_TYPE = "NoAnswer"  # Error type of an HTTP call that was abandoned before the service responded.
 
 
 class TaskdError(Exception):
@@ -50,10 +50,10 @@ class TaskdError(Exception):
         super().__init__(self.message)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _restored, (type(self), self.args, self.__dict__)
+        return _unpickle, (type(self), self.args, self.__dict__)
 
 
-def _restored(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
+def _unpickle(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
     """Restore a pickled error without calling `__init__`. Process pools pickle the errors that their tasks raise."""
     error = cls.__new__(cls, *args)
     error.args = args
@@ -195,11 +195,11 @@ class Stopping(Unavailable):
     default_advice = "try again"
 
 
-class DiskHangs(Unavailable):
+class DiskUnresponsive(Unavailable):
     """A disk is not responding."""
 
 
-class DirectoryHangs(Unavailable):
+class UserDirectoryUnresponsive(Unavailable):
     """The user directory service is not responding."""
 
 
@@ -236,7 +236,7 @@ class StoreError(TaskdError):
     code = "store"
 
 
-class NoRoom(StoreError):
+class DatabaseFull(StoreError):
     """The database disk is full. Nothing was written, so the operation can be retried."""
 
 
@@ -260,15 +260,15 @@ class Refused(TaskdError):
     code = "refused"
 
 
-def short_list(names: Sequence[str], at_most: int) -> str:
+def short_list(names: Sequence[str], limit: int) -> str:
     """Join the first `limit` names, adding an ellipsis if there are more: "a, b, …"."""
-    more = ", …" if len(names) > at_most else ""
-    return ", ".join(names[:at_most]) + more
+    ellipsis = ", …" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + ellipsis
 
 
-def message_in(answer: Mapping[str, Any]) -> str:
+def error_message_from_response(response: Mapping[str, Any]) -> str:
     """Return the human-readable message (problem and advice) of a JSON error response."""
-    error = answer["error"]
+    error = response["error"]
     return TaskdError(str(error["message"]), advice=str(error.get("advice", ""))).message
 
 

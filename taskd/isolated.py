@@ -17,10 +17,10 @@ from pathlib import Path
 def _add_packages() -> None:
     """Add the environment's site-packages and the directory that contains taskd to `sys.path`."""
     prefixes = [sys.base_prefix, sys.base_exec_prefix]
-    settings = Path(sys.executable).parents[1] / "pyvenv.cfg"
-    if settings.exists():
-        sys.prefix = sys.exec_prefix = str(settings.parent)  # `sysconfig` uses these to find programs such as uv.
-        has_system_packages = re.search(rb"(?im)^include-system-site-packages *= *true", settings.read_bytes())
+    venv_config = Path(sys.executable).parents[1] / "pyvenv.cfg"
+    if venv_config.exists():
+        sys.prefix = sys.exec_prefix = str(venv_config.parent)  # `sysconfig` uses these to find programs such as uv.
+        has_system_packages = re.search(rb"(?im)^include-system-site-packages *= *true", venv_config.read_bytes())
         prefixes = [sys.prefix, *prefixes] if has_system_packages else [sys.prefix]
     sys.path += dict.fromkeys([*site.getsitepackages(prefixes), str(Path(__file__).parents[1])])
 

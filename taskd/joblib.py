@@ -27,9 +27,9 @@ from taskd.client.futures.batches import Future
 from taskd.client.futures.executor import Executor
 
 # Options that joblib passes to every backend. They matter only on a single machine.
-FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
+LOCAL_ONLY_OPTIONS = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
 # An Executor with one of these options is not reused, because their effect depends on when it is created.
-FOR_ONE_USE = ("initializer", "send", "after")
+SINGLE_USE_OPTIONS = ("initializer", "send", "after")
 
 _reusable: dict[str, Executor] = {}  # the last Executor, by its arguments
 
@@ -88,7 +88,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         n_jobs = self.effective_n_jobs(n_jobs)
         if n_jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
-        options = {name: value for name, value in options.items() if name not in FOR_ONE_MACHINE}
+        options = {name: value for name, value in options.items() if name not in LOCAL_ONLY_OPTIONS}
         options = {"name": "joblib", **self.backend_kwargs, **options}
         threads = self.inner_max_num_threads or math.ceil(options.get("cpus", 1))
         options["env"] = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) | options.get("env", {})
@@ -148,7 +148,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
 
 def _executor_for(n_jobs: int, options: dict[str, Any]) -> Executor:
     """Reuse the last Executor if possible, so that the next Parallel finds processes with their libraries loaded."""
-    if any(options.get(name) for name in FOR_ONE_USE):
+    if any(options.get(name) for name in SINGLE_USE_OPTIONS):
         return Executor(n_jobs, **options)
     key = repr((n_jobs, options, os.getpid(), os.getcwd()))
     executor = _reusable.get(key) or Executor(n_jobs, **options)

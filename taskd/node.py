@@ -29,7 +29,7 @@ from taskd.worker.state.worker import Worker
 
 ROUNDS_MAX = 1000  # Rounds of self-addressed messages per tick. More than this means an infinite loop.
 
-Table = Mapping[Any, Callable[..., None]]  # the handler for each type of event or message
+HandlerTable = Mapping[Any, Callable[..., None]]  # the handler for each type of event or message
 
 
 class Node:
@@ -43,7 +43,7 @@ class Node:
         offer: msg.Offer | None = None,
         *,
         is_founder: bool = False,
-        next_after: NextAfter = lambda pattern, zone, moment_utc: None,
+        next_after: NextAfter = lambda pattern, zone, after_utc: None,
         files_port: int = 0,
     ) -> None:
         """Create the scheduler role if `scheduler_settings` is given, and the worker role if `offer` is given.
@@ -56,17 +56,17 @@ class Node:
         self.info = info
         self.scheduler: Scheduler | None = None
         self.worker: Worker | None = None
-        self._parts: list[tuple[Any, Table, Table]] = []  # (component, ON_EVENT, ON_MESSAGE)
+        self._components: list[tuple[Any, HandlerTable, HandlerTable]] = []  # (component, ON_EVENT, ON_MESSAGE)
         if scheduler_settings is not None:
             common = SchedulerContext(info, scheduler_settings, random, self.utc, self.awake, next_after)
             self.scheduler = Scheduler(common, is_founder=is_founder, files_port=files_port)
-            self._parts = [
+            self._components = [
                 (self.scheduler.leadership, leadership.ON_EVENT, leadership.ON_MESSAGE),
                 (self.scheduler, scheduler.ON_EVENT, scheduler.ON_MESSAGE),
             ]
         if offer is not None:
             self.worker = Worker(info, offer, self.utc, self.awake)
-            self._parts.append((self.worker, worker.ON_EVENT, worker.ON_MESSAGE))
+            self._components.append((self.worker, worker.ON_EVENT, worker.ON_MESSAGE))
         self._is_stopping = False
         self._utc_offset_s = 0.0
         self._suspended_s = 0.0
@@ -101,14 +101,14 @@ class Node:
             self._utc_offset_s = event.utc_offset_s
         elif isinstance(event, ev.StopRequested):
             self._is_stopping = True
-        for part, on_event, _ in self._parts:
+        for component, on_event, _ in self._components:
             if (handler := on_event.get(type(event))) is not None:
-                handler(part, event, now)
+                handler(component, event, now)
 
     def _dispatch(self, sender: int, message: msg.Message, now: float) -> None:
-        for part, _, on_message in self._parts:
+        for component, _, on_message in self._components:
             if (handler := on_message.get(type(message))) is not None:
-                handler(part, sender, message, now)
+                handler(component, sender, message, now)
 
     def take_effects(self, now: float) -> list[Effect]:
         """Return the effects to execute now, in order. Call this at the end of each tick that had events."""
@@ -123,7 +123,7 @@ class Node:
                     self._dispatch(effect.node_id, effect.message, now)
                     is_settled = False
                 elif type(effect) is Continue:
-                    effect.go_on(now)
+                    effect.callback(now)
                     is_settled = False
                 else:
                     for_shell.append(effect)

@@ -15,11 +15,11 @@ import msgspec
 
 from taskd.client.errors import ApiError
 from taskd.client.handler import django_support
-from taskd.client.handler.declaration import Current, checked_fraction, enter, enter_secrets, find_handler
+from taskd.client.handler.declaration import Current, find_handler, set_current, set_secrets, validate_fraction
 from taskd.client.handler.hints import InvalidParams
-from taskd.client.handler.task_function import TaskDestination, replaced_destination
+from taskd.client.handler.task_function import TaskDestination, override_destination
 from taskd.client.ids import new_id
-from taskd.client.submission import checked, head, one
+from taskd.client.submission import encode_head, encode_task, validate_options
 from taskd.errors import TaskdError
 from taskd.util.formats.json_form import to_json
 
@@ -45,7 +45,7 @@ class TaskInTest(Current, frozen=True):
         Raises:
             ValueError: `fraction` is NaN or infinite.
         """
-        self.reported.append((checked_fraction(fraction), str(text)))
+        self.reported.append((validate_fraction(fraction), str(text)))
 
 
 @contextmanager
@@ -84,10 +84,10 @@ def as_task(
     """
     # Not a NamedTemporaryFile, which cannot be opened a second time on Windows.
     with TemporaryDirectory() as directory, open(f"{directory}/inputs", "wb", buffering=0) as file:
-        for place, fields in enumerate(inputs):
-            file.write(to_json(fields, f"inputs[{place}]", is_result=True) + b"\n")
+        for position, fields in enumerate(inputs):
+            file.write(to_json(fields, f"inputs[{position}]", is_result=True) + b"\n")
         current = TaskInTest(task_id, attempt, fence, index, item, file.name)
-        tokens = enter(lambda: current), enter_secrets(secrets or {})
+        tokens = set_current(lambda: current), set_secrets(secrets or {})
         try:
             yield current
         finally:
@@ -185,7 +185,7 @@ class TaskRecorder:
 
     def _submit(self, type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
         """Validate a submission as a cluster would, record it, and return the RecordedTask in place of a handle."""
-        _check_as_a_cluster(one(head(type, checked(options)), params)[1])
+        _validate_like_cluster(encode_task(encode_head(type, validate_options(options)), params)[1])
         self.submitted.append(RecordedTask(type, to_json(params, "params"), options))
         return self.submitted[-1]
 
@@ -210,16 +210,16 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
         The recorder.
     """
     recorder = TaskRecorder()
-    with replaced_destination(TaskDestination(recorder._submit, recorder._asubmit)):
+    with override_destination(TaskDestination(recorder._submit, recorder._asubmit)):
         yield recorder
 
 
-def _check_as_a_cluster(task: bytes) -> None:
+def _validate_like_cluster(task: bytes) -> None:
     """Validate the JSON of a task, and raise the ApiError that a cluster would respond with."""
-    from taskd.api.submit.validate import check_alone  # noqa: PLC0415 # `as_task` needs no daemon code.
+    from taskd.api.submit.validate import validate_standalone  # noqa: PLC0415 # `as_task` needs no daemon code.
 
     try:
-        check_alone(task, time.time())
+        validate_standalone(task, time.time())
     except TaskdError as error:
         raise ApiError(error.status, error.code, error.message, error.field) from None
 

@@ -48,8 +48,8 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 @pytest.fixture
 def quick_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Processes that this process watches count as hung after one second."""
-    monkeypatch.setattr(hangs, "CHECK_S", 0.05)
-    monkeypatch.setattr(hangs, "HUNG_S", 1.0)
+    monkeypatch.setattr(hangs, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(hangs, "HANG_TIMEOUT_S", 1.0)
 
 
 def pytest_collection_finish() -> None:

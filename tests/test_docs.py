@@ -147,13 +147,13 @@ def test_variables_of_settings_exist(path):
 
 
 def test_every_variable_of_a_command_is_documented():
-    from taskd.core.tasks.spec import Entry
+    from taskd.core.tasks.spec import ArrayTask
     from taskd.protocol.messages import AttemptKey, Term
     from taskd.worker.runner.base import WorkerContext
     from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 
     place = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
-    own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), Entry(bytes(16), 1))
+    own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), ArrayTask(bytes(16), 1))
     variables = {*own, *AttemptDirectory("/private").variables(), "TASKD_WORKER"}
     documented = re.findall(
         r"^\| `(TASKD_\w+)` \|", (ROOT / "docs/reference/environment-variables.md").read_text(), re.MULTILINE

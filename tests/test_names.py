@@ -20,7 +20,7 @@ WIRES = {
     "taskd.store.sqlite.wire",
 }
 # Names that users of the Python client see. They are the same words as in the daemon.
-PUBLIC = {"taskd.client.answers", "taskd.client.handler.declaration"}
+PUBLIC = {"taskd.client.responses", "taskd.client.handler.declaration"}
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 

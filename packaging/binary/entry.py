@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from taskd.util.system.subprograms import (
     INTERNAL_OPTION,
     PROGRAMS,
+    attach_to_loader,
     environment,
-    stand_in_for_loader,
     take_loader_variables,
 )
 
@@ -17,7 +17,7 @@ def main() -> None:
     take_loader_variables(os.environ)
     is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
     if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_unpacked()):
-        stand_in_for_loader(os.environ)
+        attach_to_loader(os.environ)
     from importlib import import_module  # noqa: PLC0415  # imported after the environment is in order
     from multiprocessing import freeze_support, util  # noqa: PLC0415
 

@@ -10,15 +10,15 @@ from typing import ClassVar, TypeVar
 import msgspec
 from msgspec import Struct
 
-from taskd.api.error_messages import NAMED_FIELD, in_words
+from taskd.api.error_messages import NAMED_FIELD, humanize_message
 from taskd.api.service import ApiResponse
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import ErrorBody, ErrorResponse
 
-LINES = "application/x-ndjson"
+NDJSON = "application/x-ndjson"
 TASKS_MAX = 100_000  # per request
 
-_Answer = TypeVar("_Answer")
+_Decoded = TypeVar("_Decoded")
 _encoder = msgspec.json.Encoder()
 encode = _encoder.encode
 encode_lines = _encoder.encode_lines
@@ -26,12 +26,12 @@ encode_lines = _encoder.encode_lines
 # Checking a small request for duplicate keys takes 4 microseconds. Task lists are not checked, because that would add
 # 10% to a large submission.
 KEYS_CHECKED_BYTES_MAX = 64 << 10
-ERROR_END_CHARS = 500  # Characters kept at each end of a decoder error, which can quote megabytes of the request.
+ERROR_EDGE_CHARS = 500  # Characters kept at each end of a decoder error, which can quote megabytes of the request.
 
-_PLACE = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
+_ERROR_LOCATION = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
 
 
-def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) -> _Answer:
+def decode(decoder: msgspec.json.Decoder[_Decoded], body: bytes | msgspec.Raw) -> _Decoded:
     """Decode a request body. Raises InvalidRequest with the invalid field, as `name`, `outer.name` or `[17].name`."""
     body = bytes(body)
     try:
@@ -52,38 +52,39 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
         raise InvalidRequest("the body is nested too deeply") from None
 
 
-def decode_part(decoder: msgspec.json.Decoder[_Answer], part: msgspec.Raw) -> _Answer:
+def decode_item(decoder: msgspec.json.Decoder[_Decoded], item: msgspec.Raw) -> _Decoded:
     """Decode one list item whose UTF-8 `decode` already validated. Raises InvalidRequest."""
     try:
-        return decoder.decode(part)
+        return decoder.decode(item)
     except (msgspec.DecodeError, RecursionError):
-        return decode(decoder, part)  # Raises the same error, with the field name.
+        return decode(decoder, item)  # Raises the same error, with the field name.
 
 
-def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
+def reject_duplicate_keys(pairs: list[tuple[str, object]]) -> None:
     """Reject an object with a duplicate key: a proxy that validated the request may have read the other value."""
     if len(dict(pairs)) < len(pairs):
         ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
         raise InvalidRequest(f"an object has the key {name!r} twice")
 
 
-_check_keys = json.JSONDecoder(object_pairs_hook=refuse_duplicates, parse_int=str).decode  # int() rejects long numbers.
+# int() rejects long numbers.
+_check_keys = json.JSONDecoder(object_pairs_hook=reject_duplicate_keys, parse_int=str).decode
 
 
-class _Counted(Struct, gc=False):
+class _ObjectCounter(Struct, gc=False):
     """Counts the objects in a list without keeping their fields."""
 
-    left: ClassVar[int] = 0  # how many more objects are allowed
+    remaining: ClassVar[int] = 0  # how many more objects are allowed
 
     def __post_init__(self) -> None:
         """Count one decoded object, and abort the decoder at the first object above the limit."""
-        _Counted.left -= 1
-        if _Counted.left < 0:
+        _ObjectCounter.remaining -= 1
+        if _ObjectCounter.remaining < 0:
             raise ValueError
 
 
-_list = msgspec.json.Decoder(list[msgspec.Raw])
-_counted = msgspec.json.Decoder(list[_Counted])
+_list_decoder = msgspec.json.Decoder(list[msgspec.Raw])
+_counting_decoder = msgspec.json.Decoder(list[_ObjectCounter])
 
 
 def has_at_most(count: int, body: bytes) -> bool:
@@ -92,48 +93,48 @@ def has_at_most(count: int, body: bytes) -> bool:
     Call this before decoding the list: 16 MiB can contain millions of objects, each of which would take 90 bytes.
     Raises InvalidRequest if the body is not a list of objects.
     """
-    _Counted.left = count
+    _ObjectCounter.remaining = count
     try:
-        decode(_counted, body)
+        decode(_counting_decoder, body)
     except InvalidRequest:
-        if _Counted.left >= 0:  # The body is invalid. Below 0, the error only signals the limit.
+        if _ObjectCounter.remaining >= 0:  # The body is invalid. Below 0, the error only signals the limit.
             raise
-    return _Counted.left >= 0
+    return _ObjectCounter.remaining >= 0
 
 
-def has_list(body: bytes) -> bool:
+def is_list(body: bytes) -> bool:
     """Whether a body contains a list of tasks rather than a single task."""
     return body[:1024].lstrip(b" \t\r\n").startswith(b"[")
 
 
 def split_list(body: bytes) -> list[msgspec.Raw]:
     """Split a body into its tasks, each still encoded as JSON. Raises InvalidRequest, TooLarge."""
-    if not has_list(body):
+    if not is_list(body):
         return [msgspec.Raw(body)]
     # Counting commas is fast, and a list with fewer commas cannot be too long.
     if body.count(b",") >= TASKS_MAX and not has_at_most(TASKS_MAX, body):
         raise TooLarge(f"a request may contain at most {TASKS_MAX} tasks")
-    parts = decode(_list, body)
-    if not parts:
+    items = decode(_list_decoder, body)
+    if not items:
         raise InvalidRequest("the list of tasks is empty")
-    return parts
+    return items
 
 
-def locate(error: TaskdError, place: int) -> None:
+def prefix_error_field(error: TaskdError, index: int) -> None:
     """Prefix the error's field with the list index of the invalid task, as in `[17].name`."""
-    error.field = f"[{place}].{error.field}" if error.field else f"[{place}]"
+    error.field = f"[{index}].{error.field}" if error.field else f"[{index}]"
 
 
 def _invalid_request(text: str) -> InvalidRequest:
     """Convert a msgspec validation error message into a human-readable InvalidRequest that identifies the field."""
-    if len(text) > 2 * ERROR_END_CHARS:
-        text = f"{text[:ERROR_END_CHARS]}…{text[-ERROR_END_CHARS:]}"
-    found = _PLACE.fullmatch(text)
+    if len(text) > 2 * ERROR_EDGE_CHARS:
+        text = f"{text[:ERROR_EDGE_CHARS]}…{text[-ERROR_EDGE_CHARS:]}"
+    found = _ERROR_LOCATION.fullmatch(text)
     assert found is not None, text
     message = found["message"]
     path = (found["path"] or "").removeprefix(".")
     named_field = NAMED_FIELD.fullmatch(message)
-    message = in_words(message)
+    message = humanize_message(message)
     if found["key"]:
         message += " (of its keys)"
     if named_field is not None:
@@ -154,6 +155,6 @@ def error_line(error: TaskdError) -> bytes:
     return error_body(error) + b"\n"
 
 
-def answer(value: object, status: int = 200, did: str = "") -> ApiResponse:
+def json_response(value: object, status: int = 200, audit_note: str = "") -> ApiResponse:
     """Build a JSON response. `audit_note` describes the request's effect for the audit log."""
-    return ApiResponse(status, body=encode(value), did=did)
+    return ApiResponse(status, body=encode(value), audit_note=audit_note)

@@ -11,7 +11,7 @@ ANY = "any:"
 FAILED = "failed:"
 
 
-def read_condition(text: str) -> tuple[str, Condition]:
+def parse_condition(text: str) -> tuple[str, Condition]:
     """Split a string such as `any:train` into the upstream task's name and the condition.
 
     The condition's `id` is empty; the caller fills it in after resolving the name.
@@ -23,7 +23,7 @@ def read_condition(text: str) -> tuple[str, Condition]:
     return text, Condition(b"")
 
 
-def condition_texts(condition: Condition) -> list[str]:
+def format_condition(condition: Condition) -> list[str]:
     """Format a condition in user syntax. One that requires both success and failure needs two strings."""
     upstream = id_text(condition.id)
     texts = []
@@ -34,10 +34,10 @@ def condition_texts(condition: Condition) -> list[str]:
     return texts or [ANY + upstream]
 
 
-def conditions(wanted: Iterable[Condition]) -> tuple[Condition, ...]:
+def merge_conditions(conditions: Iterable[Condition]) -> tuple[Condition, ...]:
     """Merge conditions on the same upstream task. An outcome is allowed only if all of them allow it."""
     after: dict[bytes, Condition] = {}
-    for new in wanted:
+    for new in conditions:
         old = after.get(new.id, new)
         after[new.id] = Condition(
             new.id,

@@ -18,7 +18,7 @@ from taskd.api.service import ApiRequest, Service
 from taskd.core.tasks.arrays import is_array, short_id
 from taskd.core.tasks.spec import (
     Attempt,
-    LeftFiles,
+    LeftoverFiles,
     Outcome,
     TaskSpec,
     decode_record,
@@ -31,13 +31,13 @@ from taskd.files.directory_query import DirectoryId, DirectoryQuery, DirectorySt
 from taskd.protocol.messages import TaskRow
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
-STATES_AT_ONCE = 1000
+DIRECTORIES_PER_QUERY = 1000
 
 Kind = TypeVar("Kind")
 KnownState = DirectoryState | Literal["unreachable"]
 
 
-class AttemptPlace(NamedTuple):
+class AttemptDirectory(NamedTuple):
     """A command's attempt and its directory, which the worker may or may not still have."""
 
     spec: TaskSpec
@@ -45,9 +45,9 @@ class AttemptPlace(NamedTuple):
     directory: DirectoryId
 
     @property
-    def left_files(self) -> LeftFiles | None:
+    def leftover_files(self) -> LeftoverFiles | None:
         """A summary of the files that the command left in its directory and did not return."""
-        return decode_report(self.attempt.report).left
+        return decode_report(self.attempt.report).leftover
 
     @property
     def shared_directory(self) -> str:
@@ -61,14 +61,14 @@ class AttemptPlace(NamedTuple):
         return spec.cwd if spec.cwd.startswith("/") else ""
 
 
-def why_forbidden(row: TaskRow, request: ApiRequest) -> str:
+def forbidden_reason(row: TaskRow, request: ApiRequest) -> str:
     """Return why the caller may not act as this task's user, or "" if allowed. Administrators are not exempt."""
     if row.owner != request.caller.user:
         return f"the task belongs to {row.owner}, and only its owner may enter it or use its directory"
-    return why_origin_forbidden(row, request)
+    return origin_forbidden_reason(row, request)
 
 
-def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
+def origin_forbidden_reason(row: TaskRow, request: ApiRequest) -> str:
     """Return why the requesting machine may not access this task's files, or "" if allowed.
 
     A machine with only the worker key may lie about its users, so it is trusted only with tasks that were also
@@ -79,31 +79,31 @@ def why_origin_forbidden(row: TaskRow, request: ApiRequest) -> str:
     return ""
 
 
-def why_output_forbidden(row: TaskRow, request: ApiRequest) -> str:
+def output_forbidden_reason(row: TaskRow, request: ApiRequest) -> str:
     """Return why the caller may not read this task's output, or "" if allowed.
 
     Only `taskd exec` tasks are restricted, because their output can reveal the contents of a scratch directory.
     """
-    why = why_forbidden(row, request)
-    return why if why and decode_spec(row.spec).exec_of is not None else ""
+    reason = forbidden_reason(row, request)
+    return reason if reason and decode_spec(row.spec).exec_of is not None else ""
 
 
 def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
     """Return the row as this caller may see it: if its output is private, without the reports that contain it."""
-    if not why_output_forbidden(row, request):
+    if not output_forbidden_reason(row, request):
         return row
     record = decode_record(row.record)
     return replace(row, record=encode(replace(record, attempts=[replace(it, report=b"") for it in record.attempts])))
 
 
-async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
+async def find_callers_command(request: ApiRequest, service: Service) -> TaskRow:
     """Find the task in the request path, which must be a single command owned by the caller.
 
     Raises Forbidden, Conflict, and the errors of `find_row`.
     """
     row = await find_row(request, service)
-    if why := why_forbidden(row, request):
-        raise Forbidden(why)
+    if reason := forbidden_reason(row, request):
+        raise Forbidden(reason)
     if row.type != "command":
         raise Conflict("only a command has a directory and can be entered, because other tasks share their processes")
     if is_array(row.id):
@@ -111,7 +111,7 @@ async def find_own_command(request: ApiRequest, service: Service) -> TaskRow:
     return row
 
 
-def places_of(row: TaskRow) -> list[AttemptPlace]:
+def attempt_directories(row: TaskRow) -> list[AttemptDirectory]:
     """Return each attempt that may have launched, with its directory, oldest first. Empty unless it is a command.
 
     A directory is identified by its attempt's fencing token. A `taskd exec` task borrows an earlier task's directory.
@@ -121,41 +121,47 @@ def places_of(row: TaskRow) -> list[AttemptPlace]:
     spec = decode_spec(row.spec)
     borrowed_fence = spec.exec_of.fence if spec.exec_of is not None else ""
     return [
-        AttemptPlace(spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed_fence or attempt.key(row.id).fence))
+        AttemptDirectory(
+            spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed_fence or attempt.key(row.id).fence)
+        )
         for attempt in decode_record(row.record).attempts
-        if attempt.may_have_begun
+        if attempt.may_have_launched
     ]
 
 
-def gone_error(place: AttemptPlace, service: Service) -> DirectoryGone:
+def directory_gone_error(location: AttemptDirectory, service: Service) -> DirectoryGone:
     """Build an error with the most likely reason why the worker does not have this directory."""
-    worker = service.cluster.node_name(place.attempt.worker)
-    left = place.left_files
-    if left is not None and left.is_lost:
+    worker = service.cluster.node_name(location.attempt.worker)
+    leftover = location.leftover_files
+    if leftover is not None and leftover.is_lost:
         return DirectoryGone(f"{worker} did not have enough disk space to keep the task's directory")
-    if place.attempt.origin is not None and place.attempt.outcome not in (None, Outcome.OK):
+    if location.attempt.origin is not None and location.attempt.outcome not in (None, Outcome.OK):
         # Only attempts with `resume` have an origin.
         return DirectoryGone(f"{worker} removed this attempt's directory, or handed it over to a later attempt")
-    if left is not None:
+    if leftover is not None:
         return DirectoryGone(
             f"the task's directory is no longer on {worker}. A worker deletes a directory only for `taskd clean`, "
             f"when it is low on disk space, or when it has more than {KEPT_PER_WORKER_MAX:,} directories"
         )
-    if place.attempt.outcome is Outcome.SPAWN_FAILED:
+    if location.attempt.outcome is Outcome.SPAWN_FAILED:
         return DirectoryGone(f"the task's command could not be started on {worker}, so it left no files")
-    if place.shared_directory and place.attempt.outcome is not Outcome.LOST:
+    if location.shared_directory and location.attempt.outcome is not Outcome.LOST:
         return DirectoryGone(
-            f"the task has no scratch directory: its files are in {place.shared_directory} on {worker}"
+            f"the task has no scratch directory: its files are in {location.shared_directory} on {worker}"
         )
-    if place.attempt.outcome is None:
+    if location.attempt.outcome is None:
         return DirectoryGone(f"the task's command has not started yet on {worker}")
-    if place.attempt.outcome is Outcome.OK:
+    if location.attempt.outcome is Outcome.OK:
         return DirectoryGone(f"the task left no files on {worker}")
     return DirectoryGone(f"{worker} does not have the task's directory")
 
 
-async def states_of(
-    directories: Mapping[DirectoryId, int], service: Service, *, removes: bool = False, protects: bool = False
+async def query_directory_states(
+    directories: Mapping[DirectoryId, int],
+    service: Service,
+    *,
+    should_remove: bool = False,
+    should_protect: bool = False,
 ) -> dict[DirectoryId, KnownState]:
     """Query the workers concurrently for whether they still have these directories.
 
@@ -167,27 +173,31 @@ async def states_of(
     for directory, worker in directories.items():
         by_worker[worker].append(directory)
 
-    async def ask(worker: int, wanted: list[DirectoryId]) -> None:
+    async def query_states(worker: int, worker_directories: list[DirectoryId]) -> None:
         """Fill `states` from one worker's responses. After a failure, its remaining directories stay "unreachable"."""
-        for start in range(0, len(wanted), STATES_AT_ONCE):
-            part = wanted[start : start + STATES_AT_ONCE]
+        for start in range(0, len(worker_directories), DIRECTORIES_PER_QUERY):
+            batch = worker_directories[start : start + DIRECTORIES_PER_QUERY]
             try:
-                found = await ask_worker(worker, StateQuery(part, removes, protects), list[DirectoryState], service)
+                found = await query_worker(
+                    worker, StateQuery(batch, should_remove, should_protect), list[DirectoryState], service
+                )
             except (WorkerUnreachable, NotFound):
                 return
-            states.update(zip(part, found, strict=False))
+            states.update(zip(batch, found, strict=False))
 
-    await asyncio.gather(*(ask(worker, wanted) for worker, wanted in by_worker.items()))
+    await asyncio.gather(
+        *(query_states(worker, worker_directories) for worker, worker_directories in by_worker.items())
+    )
     return states
 
 
-async def ask_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
+async def query_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
     """Send a directory query to a worker and decode the response as `kind`.
 
     Raises WorkerUnreachable, or NotFound if the worker does not have the directory of a FileQuery.
     """
     try:
-        return msgspec.msgpack.decode(await service.tasks.ask_directories(worker, query), type=kind)
+        return msgspec.msgpack.decode(await service.tasks.query_directories(worker, query), type=kind)
     except (Unavailable, ValueError, RecursionError) as error:
         name = service.cluster.node_name(worker)
         raise WorkerUnreachable(f"the task's directory is on {name} and cannot be read: {error}") from None

@@ -11,13 +11,13 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import error_body, read_error
-from taskd.api.restrictions import denied, with_restrictions
+from taskd.api.restrictions import restriction_error, with_restrictions
 from taskd.api.route import Route
 from taskd.api.routes import find_route
-from taskd.api.selection import ROWS_AT_ONCE
-from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
-from taskd.api.streams import begin
-from taskd.api.visibility import seen_by
+from taskd.api.selection import ROW_BATCH_SIZE
+from taskd.api.service import ApiRequest, ApiResponse, LocalReads, Service
+from taskd.api.streams import prime_stream
+from taskd.api.visibility import service_for_caller
 from taskd.core.tasks.arrays import is_array
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 
@@ -41,21 +41,21 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
         return error_response(error)
     if service.restricted_users:
         request = replace(request, caller=with_restrictions(request.caller, service))
-    response = await _answer_or_relay(route, request, service, is_relayed=is_relayed)
-    if route.changes or route.gives_all:
+    response = await _handle_or_relay(route, request, service, is_relayed=is_relayed)
+    if route.is_mutating or route.exposes_all_data:
         service.node.audit(request, response)
     return response
 
 
-async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, *, is_relayed: bool) -> ApiResponse:
+async def _handle_or_relay(route: Route, request: ApiRequest, service: Service, *, is_relayed: bool) -> ApiResponse:
     """Validate a request and handle it locally or through the leader. Any error becomes an error response."""
     try:
         _check_request(route, request, is_relayed=is_relayed)
-        if route.by_leader and not is_relayed:
-            return await _answer_leader_route(route, request, service)
-        if route.by_leader and not service.node.leads:
+        if route.needs_leader and not is_relayed:
+            return await _handle_leader_route(route, request, service)
+        if route.needs_leader and not service.node.leads:
             raise NoLeader("the leader just changed", advice="try again")
-        return await _answer_locally(route, request, service)
+        return await _handle_locally(route, request, service)
     except Stopping as error:
         # NoLeader makes the relaying node try the next leader.
         return error_response(NoLeader(error.problem, advice=error.advice) if is_relayed else error)
@@ -63,11 +63,11 @@ async def _answer_or_relay(route: Route, request: ApiRequest, service: Service, 
         return error_response(error)
     except Exception:
         failure = _log_unexpected(request)
-        service.failures.failed(_kind(route), failure)
+        service.failures.failed(_failure_key(route), failure)
         return error_response(failure)
 
 
-def says_no_leader(response: ApiResponse) -> bool:
+def is_no_leader_response(response: ApiResponse) -> bool:
     """Whether a relayed request failed because the receiving node is not, or is no longer, the leader."""
     if response.status != NoLeader.status or response.stream is not None:
         return False
@@ -77,17 +77,17 @@ def says_no_leader(response: ApiResponse) -> bool:
         return False
 
 
-async def _answer_leader_route(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+async def _handle_leader_route(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
     """Handle a local client's request for a leader route: locally if possible, otherwise by relaying it."""
-    if route.makes_tasks:
+    if route.creates_tasks:
         # Assign the IDs now, so that relaying the request again does not create duplicate tasks.
         request = replace(request, first_id=service.node.new_task_id())
     if route.resumes == "events":
         # This node may be the leader now, but the stream must survive a failover.
         return await service.node.relay(request)
     try:
-        if service.node.leads or await _can_answer_locally(route, request, service):
-            return await _answer_locally(route, request, service)
+        if service.node.leads or await _can_handle_locally(route, request, service):
+            return await _handle_locally(route, request, service)
     except (NoLeader, Stopping):
         pass  # This node just lost leadership, or is about to.
     except NotFound:  # The leader may have a task that this node does not.
@@ -99,7 +99,7 @@ async def _answer_leader_route(route: Route, request: ApiRequest, service: Servi
     return await service.node.relay(request)
 
 
-async def _can_answer_locally(route: Route, request: ApiRequest, service: Service) -> bool:
+async def _can_handle_locally(route: Route, request: ApiRequest, service: Service) -> bool:
     """Whether this node, which is not the leader, can give the same response as the leader.
 
     An in-sync standby can if the request only reads a few specific tasks whose results are final. While there is no
@@ -107,11 +107,11 @@ async def _can_answer_locally(route: Route, request: ApiRequest, service: Servic
     """
     if route.reads is None:
         return False
-    allowed = await service.node.own_reads()
-    if allowed is not OwnReads.SETTLED:
-        return allowed is OwnReads.ALL
+    allowed = await service.node.local_reads()
+    if allowed is not LocalReads.SETTLED:
+        return allowed is LocalReads.ALL
     ids = route.reads(request)
-    if not ids or len(ids) > ROWS_AT_ONCE or any(map(is_array, ids)):  # A retry can reopen a sweep at any time.
+    if not ids or len(ids) > ROW_BATCH_SIZE or any(map(is_array, ids)):  # A retry can reopen a sweep at any time.
         return False
     rows = await service.tasks.rows(ids)
     # Only the leader knows whether the other standbys have the latest results.
@@ -119,19 +119,19 @@ async def _can_answer_locally(route: Route, request: ApiRequest, service: Servic
     return len(settled) == len(ids)
 
 
-async def _answer_locally(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
+async def _handle_locally(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
     """Handle the request on this node, and record the outcome so that repeated failures are reported as a problem."""
     try:
         response = await _call_handler(route, request, service)
     except TaskdError as error:
-        service.failures.failed(_kind(route), error)
+        service.failures.failed(_failure_key(route), error)
         raise
     if response.status < HTTPStatus.BAD_REQUEST:  # A handler can pass on an error from the file server.
-        service.failures.succeeded(_kind(route))
+        service.failures.succeeded(_failure_key(route))
     return response
 
 
-def _kind(route: Route) -> str:
+def _failure_key(route: Route) -> str:
     """Return the key under which this route's failures are counted."""
     return f"{route.method} {route.path}"
 
@@ -141,12 +141,12 @@ async def _call_handler(route: Route, request: ApiRequest, service: Service) -> 
 
     For a stream, wait for the first chunk, so that an early error still gets a proper error response.
     """
-    response = await route.handler(request, seen_by(request.caller, service))
+    response = await route.handler(request, service_for_caller(request.caller, service))
     if response.stream is None:
         return response
-    asked = replace(request, body=b"")  # A stream may last days, and the body may be 16 MiB.
-    stream = await begin(response.stream, lambda: _log_unexpected(asked))
-    return ApiResponse(response.status, response.content_type, stream=stream, did=response.did)
+    request_without_body = replace(request, body=b"")  # A stream may last days, and the body may be 16 MiB.
+    stream = await prime_stream(response.stream, lambda: _log_unexpected(request_without_body))
+    return ApiResponse(response.status, response.content_type, stream=stream, audit_note=response.audit_note)
 
 
 def error_response(error: TaskdError) -> ApiResponse:
@@ -157,19 +157,19 @@ def _check_request(route: Route, request: ApiRequest, *, is_relayed: bool) -> No
     """Raise Forbidden if the caller may not use this route, or InvalidRequest for an unexpected body or query field."""
     if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster.
         raise Forbidden("a request must identify its user")
-    if is_relayed and not (route.by_leader or route.by_node_for_nodes):
+    if is_relayed and not (route.needs_leader or route.allows_peers):
         # A well-behaved node never relays this request, so the sender is trying to exceed its key's privileges.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
     if request.caller.allowlists and not route.allows_restricted:
-        raise denied(request.caller, f"use {route.method} {route.path}")
-    if route.changes and not request.caller.may_change:
+        raise restriction_error(request.caller, f"use {route.method} {route.path}")
+    if route.is_mutating and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"
         raise Forbidden(
             f"this token may only read; `taskd token create NAME --role {role}` creates a token with this permission"
         )
     if route.needs_admin and not request.caller.is_admin:
         raise Forbidden()
-    if route.refuses_tasks and request.caller.is_task:
+    if route.rejects_task_callers and request.caller.is_task:
         raise Forbidden(
             "a task may not add, change, pause or resume a schedule: do that from a login session or with a token"
         )

@@ -39,13 +39,13 @@ _ENUM = re.compile(r"Invalid enum value (?P<value>.+)", re.DOTALL)
 NAMED_FIELD = re.compile(r"Object (?P<problem>contains unknown|missing required) field `(?P<name>.*)`", re.DOTALL)
 
 
-def in_words(message: str) -> str:
+def humanize_message(message: str) -> str:
     """Rewrite a msgspec message (without its trailing location) for users. Unrecognized messages are unchanged."""
     if found := _GOT.fullmatch(message):
-        wanted = found["wanted"]
+        expected = found["wanted"]
         got = found["got"]
-        is_fraction = got == "float" and "int" in wanted
-        return f"must be {_type_names(wanted)}, not {'a fraction' if is_fraction else _type_names(got)}"
+        is_fraction = got == "float" and "int" in expected
+        return f"must be {_type_names(expected)}, not {'a fraction' if is_fraction else _type_names(got)}"
     if found := _LENGTH.fullmatch(message):
         bound = found["bound"]
         unit = _UNITS.get(found["type"], "items")
@@ -53,7 +53,7 @@ def in_words(message: str) -> str:
             return "must not be empty"
         return f"must have {_BOUNDS[found['sign']]} {int(bound):,} {unit}"
     if found := _RANGE.fullmatch(message):
-        return f"must be {_type_names(found['type'])} of {_BOUNDS[found['sign']]} {_number(found['bound'])}"
+        return f"must be {_type_names(found['type'])} of {_BOUNDS[found['sign']]} {_format_number(found['bound'])}"
     if found := _MATCHING.fullmatch(message):
         return f"must {_PATTERNS.get(found['pattern'], 'match ' + found['pattern'])}"
     if found := _ENUM.fullmatch(message):
@@ -70,5 +70,5 @@ def _type_names(types: str) -> str:
     return " or ".join(_TYPES.get(name.strip(), name.strip()) for name in types.split("|"))
 
 
-def _number(text: str) -> str:
+def _format_number(text: str) -> str:
     return f"{float(text):,.15g}"

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from taskd.errors import NoLeader, Overloaded, Stopping, TaskdError
 from taskd.util.formats.problem import Problem
 
-IN_A_ROW = 3
-LISTED_S = 45.0  # After the last failure. Without new requests, nothing else would clear the problem.
+CONSECUTIVE_FAILURES_MIN = 3
+REPORT_FOR_S = 45.0  # After the last failure. Without new requests, nothing else would clear the problem.
 CONNECTIONS = "new connections"  # the request kind for connections that cannot be accepted
 
 
@@ -43,7 +43,7 @@ class FailedRequests:
 
     def failed(self, kind: str, error: TaskdError) -> None:
         """Count the error if this process caused it. Other errors say nothing about this process's health."""
-        if is_own_fault(error):
+        if is_local_failure(error):
             self._counts[kind] += 1
             self._last[kind] = _Failure(error.message, monotonic())
 
@@ -52,12 +52,12 @@ class FailedRequests:
 
         The last error may mention a user's task or file, so it goes into the private `detail`.
         """
-        since = monotonic() - LISTED_S
-        repeated = [kind for kind, count in self._counts.items() if count >= IN_A_ROW]
+        since = monotonic() - REPORT_FOR_S
+        repeated = [kind for kind, count in self._counts.items() if count >= CONSECUTIVE_FAILURES_MIN]
         kinds = sorted(kind for kind in repeated if self._last[kind].at > since)
         if not kinds:
             return []
-        text = f"{self._process} has failed {IN_A_ROW} or more requests in a row ({', '.join(kinds)})"
+        text = f"{self._process} has failed {CONSECUTIVE_FAILURES_MIN} or more requests in a row ({', '.join(kinds)})"
         advice = (
             "fix the cause. Administrators see the last error here; for details, run on that machine: "
             "sudo journalctl -u 'taskd*'"
@@ -66,7 +66,7 @@ class FailedRequests:
         return [Problem("failed_requests", text, advice, subject=self._process, detail=reason)]
 
 
-def is_own_fault(error: TaskdError) -> bool:
+def is_local_failure(error: TaskdError) -> bool:
     """Whether an error indicates a failure of this process: a server error or an overload.
 
     A missing leader and a shutdown do not count. Nor do errors whose details blame an `owner` who exceeded their quota,

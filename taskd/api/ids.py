@@ -36,7 +36,7 @@ def parse_id(text: str) -> bytes | None:
     return task_id if len(task_id) == 16 else None  # fromhex skips whitespace
 
 
-def parse_own_id(text: str, now_utc: float, field: str) -> bytes:
+def parse_client_id(text: str, now_utc: float, field: str) -> bytes:
     """Parse a client-supplied ID.
 
     Raises InvalidRequest if it is not a recent UUIDv7, because lists, pagination and the database rely on ID order.
@@ -104,7 +104,7 @@ def keyed_id(digest: bytes, now_utc: float) -> bytes:
     return _keyed_id_in(digest, int(now_utc * 1000) // KEY_WINDOW_MS)
 
 
-def earlier_keyed_ids(digest: bytes, now_utc: float) -> list[bytes]:
+def candidate_keyed_ids(digest: bytes, now_utc: float) -> list[bytes]:
     """Return every ID that the first task could have if this key was used before and has not expired."""
     ids = [_keyed_id_in(digest, window) for window in _windows(KEY_WINDOW_MS, now_utc)]
     return ids + [_old_keyed_id_in(digest, window) for window in _windows(_OLD_WINDOW_MS, now_utc)]
@@ -120,14 +120,14 @@ def _windows(window_ms: int, now_utc: float) -> range:
 
 def _keyed_id_in(digest: bytes, window: int) -> bytes:
     hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:10])
-    return _version_7(window * KEY_WINDOW_MS, hashed & 0xFFF, hashed >> 12)
+    return _build_uuid7(window * KEY_WINDOW_MS, hashed & 0xFFF, hashed >> 12)
 
 
 def _old_keyed_id_in(digest: bytes, window: int) -> bytes:
     hashed = int.from_bytes(blake2s(digest + window.to_bytes(8)).digest()[:8])
-    return _version_7(window * _OLD_WINDOW_MS, hashed & 0xFFF, hashed >> 12 << _OLD_INDEX_BITS)
+    return _build_uuid7(window * _OLD_WINDOW_MS, hashed & 0xFFF, hashed >> 12 << _OLD_INDEX_BITS)
 
 
-def _version_7(time_ms: int, high_bits: int, low_bits: int) -> bytes:
+def _build_uuid7(time_ms: int, high_bits: int, low_bits: int) -> bytes:
     high = time_ms << 16 | _VERSION_7 << 8 | high_bits
     return (high << 64 | _VARIANT << 56 | low_bits & _LOW_BITS).to_bytes(16)

@@ -7,16 +7,16 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from taskd.api.conditions import condition_texts
+from taskd.api.conditions import format_condition
 from taskd.api.service import Caller, Service
 from taskd.api.task_views import finished_s, reason_and_report
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
 from taskd.core.tasks.spec import (
     FAILED,
+    MILLI_PER_UNIT,
     OPEN,
     QUEUED,
     SUCCEEDED,
-    THOUSANDTHS_PER_UNIT,
     Record,
     TaskSpec,
     TaskState,
@@ -47,11 +47,11 @@ class JobViews:
         self._caller = caller
         self._wait_reasons: dict[SchedulingClassKey, str] = {}
 
-    def of_job(self, row: TaskRow) -> JobView:
+    def job_view(self, row: TaskRow) -> JobView:
         """Return the view of a job or an array task."""
         return self._view(row, decode_spec(row.spec), decode_record(row.record))
 
-    def of_unwritten_entries(self, array: TaskRow, written: Iterable[int]) -> list[JobView]:
+    def unmaterialized_view(self, array: TaskRow, materialized: Iterable[int]) -> list[JobView]:
         """Return a list with one view for all of an array's unmaterialized tasks, or [] if there are none.
 
         The leader materializes a large array gradually. `materialized` has indexes of tasks that do have a row,
@@ -59,18 +59,18 @@ class JobViews:
         """
         spec = decode_spec(array.spec)
         assert spec.array is not None
-        indexes = _ranges_without(spec.array.numbers, written)
+        indexes = _ranges_without(spec.array.index_ranges, materialized)
         if array.state == OPEN:
             count = self._service.tasks.progress(array.id)
             # The lowest indexes materialize first.
-            indexes = _highest(indexes, count["to_come"] if count is not None else 0)
+            indexes = _highest_indexes(indexes, count["to_come"] if count is not None else 0)
         if not indexes or array.state in (SUCCEEDED, FAILED):
             return []
         state = int(QUEUED) if array.state == OPEN else array.state
         view = self._view(replace(array, state=state), spec, decode_record(array.record))
         view = replace(view, array_number=view.number, indexes=indexes, max_concurrent=spec.array.max_concurrent)
-        is_held_by_array = state == QUEUED and view.max_concurrent and view.wait_reason != "NoMatchingNode"
-        return [replace(view, wait_reason="Entries") if is_held_by_array else view]
+        is_throttled_by_array = state == QUEUED and view.max_concurrent and view.wait_reason != "NoMatchingNode"
+        return [replace(view, wait_reason="Entries") if is_throttled_by_array else view]
 
     def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
         state = TaskState(row.state)
@@ -78,22 +78,22 @@ class JobViews:
         is_between_attempts = not state.is_final and record.open_attempt is None
         last = None if is_between_attempts else deciding_attempt(record)
         reason, report = reason_and_report(row.state, record, last)
-        entry = spec.entry
-        is_own = row.owner == self._caller.user or self._caller.is_admin
+        array_task = spec.array_task
+        may_see_env = row.owner == self._caller.user or self._caller.is_admin
         submit_dir = spec.submit_dir.path if spec.submit_dir is not None else ""
         conditions = spec.after if state is TaskState.WAITING else ()
         return JobView(
             id=id_text(row.id),
             number=spec.job_number,
-            array_number=entry.array_job_number if entry is not None else None,
-            indexes=[(entry.number, entry.number)] if entry is not None else [],
+            array_number=array_task.array_job_number if array_task is not None else None,
+            indexes=[(array_task.index, array_task.index)] if array_task is not None else [],
             max_concurrent=0,
             name=row.name,
             queue=row.queue,
             owner=row.owner,
             priority=row.priority,
-            state=state.word,
-            outcome=last.outcome.word if last is not None and last.outcome is not None else None,
+            state=state.display_name,
+            outcome=last.outcome.display_name if last is not None and last.outcome is not None else None,
             wait_reason=self._wait_reason(state, spec),
             reason=reason,
             worker_name=self._service.cluster.node_name(last.worker) if last is not None else None,
@@ -107,14 +107,14 @@ class JobViews:
             attempt=record.attempts[-1].number if record.attempts else 0,
             restarts=record.restarts,
             may_requeue=spec.on_lost == "retry",
-            resources={name: amount / THOUSANDTHS_PER_UNIT for name, amount in spec.resources.items()},
+            resources={name: amount / MILLI_PER_UNIT for name, amount in spec.resources.items()},
             exclusive=spec.exclusive,
             constraints=list(spec.constraints),
-            after=[text for condition in conditions for text in condition_texts(condition)],
+            after=[text for condition in conditions for text in format_condition(condition)],
             command=" ".join(spec.argv[:ARGUMENTS_MAX])[:TEXT_CHARS_MAX],
             directory=spec.cwd or submit_dir,
             labels=spec.labels,
-            env=_slurm_variables(spec.env) if is_own else {},
+            env=_slurm_variables(spec.env) if may_see_env else {},
             cpu_s=report.cpu_s,
             memory_peak_bytes=report.memory_peak_bytes,
             cancelled_by=record.cancelled_by or None,
@@ -138,23 +138,23 @@ def _slurm_variables(env: dict[str, str]) -> dict[str, str]:
     return {name: value[:TEXT_CHARS_MAX] for name, value in first if name.startswith("SLURM_")}
 
 
-def _ranges_without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:
+def _ranges_without(ranges: Iterable[tuple[int, int]], excluded: Iterable[int]) -> list[tuple[int, int]]:
     """Remove `excluded` from these ascending, inclusive ranges: [(1, 5)] without 3 is [(1, 2), (4, 5)]."""
-    holes = sorted(numbers, reverse=True)
-    left = []
+    holes = sorted(excluded, reverse=True)
+    remaining = []
     for first, last in ranges:
         start = first
         while holes and holes[-1] <= last:
             hole = holes.pop()
             if hole > start:
-                left.append((start, hole - 1))
+                remaining.append((start, hole - 1))
             start = hole + 1
         if start <= last:
-            left.append((start, last))
-    return left
+            remaining.append((start, last))
+    return remaining
 
 
-def _highest(ranges: list[tuple[int, int]], count: int) -> list[tuple[int, int]]:
+def _highest_indexes(ranges: list[tuple[int, int]], count: int) -> list[tuple[int, int]]:
     """Return the `count` highest indexes in these ascending ranges, as ranges."""
     found = []
     for first, last in reversed(ranges):

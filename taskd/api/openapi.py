@@ -14,9 +14,9 @@ from taskd.schema.tasks import ErrorResponse
 from taskd.version import VERSION
 
 _REFERENCE = "#/components/schemas/{name}"
-_ERRORS_OF_ALL = (400, 401, 403, 429, 500)
-_ERRORS_OF_LEADER = (503,)
-_ERROR_TEXTS = {
+_COMMON_ERRORS = (400, 401, 403, 429, 500)
+_LEADER_ERRORS = (503,)
+_ERROR_DESCRIPTIONS = {
     400: "The request is invalid; `field` identifies the offending part",
     401: "Over HTTPS: the token is missing or not valid",
     403: "Permission denied",
@@ -29,7 +29,7 @@ _ERROR_TEXTS = {
     503: "Temporarily unavailable: there is no leader, or part of the cluster is not responding",
     507: "A disk is nearly full, or the file store is full",
 }
-_ID = {
+_ID_DESCRIPTIONS = {
     "tasks": "A task ID, at least its last 4 characters, or `last` for the caller's newest task",
     "nodes": "A node ID or name",
     "node": "A service name",
@@ -55,17 +55,17 @@ _ABOUT = (
 )
 
 
-def describe(routes: Iterable[Route]) -> bytes:
+def generate_openapi(routes: Iterable[Route]) -> bytes:
     """Return the OpenAPI description of these routes as JSON."""
     routes = tuple(routes)
-    types = [kind for route in routes for kind in _types(route)] + [ErrorResponse]
+    types = [kind for route in routes for kind in _route_types(route)] + [ErrorResponse]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
-    _drop_refused_defaults(components)
+    _drop_invalid_defaults(components)
     schema_of = {id(kind): schema for kind, schema in zip(types, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schema_of)
-    statuses = sorted({status for route in routes for status in _errors(route)})
+    statuses = sorted({status for route in routes for status in _error_statuses(route)})
     document = {
         "openapi": "3.1.0",
         "info": {"title": "taskd", "version": VERSION, "description": _ABOUT, "license": {"name": "Apache-2.0"}},
@@ -75,7 +75,7 @@ def describe(routes: Iterable[Route]) -> bytes:
             "schemas": components,
             "responses": {
                 f"Error{status}": {
-                    "description": _ERROR_TEXTS[status],
+                    "description": _ERROR_DESCRIPTIONS[status],
                     "content": {"application/json": {"schema": {"$ref": _REFERENCE.format(name="ErrorResponse")}}},
                 }
                 for status in statuses
@@ -85,9 +85,11 @@ def describe(routes: Iterable[Route]) -> bytes:
     return encode(document)
 
 
-def _types(route: Route) -> list[Any]:
+def _route_types(route: Route) -> list[Any]:
     """Return the Python types of a route's responses and body, each of which needs a schema."""
-    kinds = [kind for alternatives in route.answers.values() for kind in alternatives] + list(route.otherwise.values())
+    kinds = [kind for alternatives in route.responses.values() for kind in alternatives] + list(
+        route.other_responses.values()
+    )
     return kinds if route.body is None else [*kinds, route.body]
 
 
@@ -110,16 +112,17 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
             "200": {
                 "description": "Success",
                 "content": {
-                    content_type: {"schema": _schema(kinds, schema_of)} for content_type, kinds in route.answers.items()
+                    content_type: {"schema": _schema(kinds, schema_of)}
+                    for content_type, kinds in route.responses.items()
                 },
             },
-            **{str(status): {"$ref": f"#/components/responses/Error{status}"} for status in _errors(route)},
+            **{str(status): {"$ref": f"#/components/responses/Error{status}"} for status in _error_statuses(route)},
             **{
                 str(status): {
                     "description": HTTPStatus(status).phrase,
                     "content": {"application/json": {"schema": schema_of[id(kind)]}},
                 }
-                for status, kind in route.otherwise.items()
+                for status, kind in route.other_responses.items()
             },
         },
     }
@@ -141,7 +144,7 @@ def _operation(route: Route, schema_of: dict[int, dict[str, Any]]) -> dict[str, 
 def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
     parameters: list[dict[str, Any]] = []
     if "{id}" in route.path:
-        described = {"name": "id", "in": "path", "required": True, "description": _ID[group]}
+        described = {"name": "id", "in": "path", "required": True, "description": _ID_DESCRIPTIONS[group]}
         parameters.append(described | {"schema": {"type": "string"}})
     for parameter in route.parameters:
         schema = parameter.schema()
@@ -155,11 +158,11 @@ def _parameters(route: Route, group: str) -> list[dict[str, Any]]:
     return parameters
 
 
-def _errors(route: Route) -> list[int]:
-    return sorted({*_ERRORS_OF_ALL, *route.errors, *(_ERRORS_OF_LEADER if route.by_leader else ())})
+def _error_statuses(route: Route) -> list[int]:
+    return sorted({*_COMMON_ERRORS, *route.errors, *(_LEADER_ERRORS if route.needs_leader else ())})
 
 
-def _drop_refused_defaults(components: dict[str, Any]) -> None:
+def _drop_invalid_defaults(components: dict[str, Any]) -> None:
     """Remove the empty default from each field that may be omitted, but must not be empty.
 
     Generated clients would send that default, and the API would reject it.

@@ -8,17 +8,17 @@ from typing import TypeVar
 from msgspec import Struct
 
 from taskd.errors import InvalidRequest
-from taskd.util.formats.values import duration_s
+from taskd.util.formats.values import parse_duration_s
 
 Schema = dict[str, object]
 _Value = TypeVar("_Value")
 _Text = TypeVar("_Text", str, bytes)
 
-_YES = frozenset({"1", "true", "yes", ""})
-_NO = frozenset({"0", "false", "no"})
+_TRUE_VALUES = frozenset({"1", "true", "yes", ""})
+_FALSE_VALUES = frozenset({"0", "false", "no"})
 
 
-def parsed(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
+def parse_field(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
     """Return `read(text)`, converting a ValueError into an InvalidRequest for `field`."""
     try:
         return read(text)
@@ -46,14 +46,14 @@ class Flag(Parameter, frozen=True):
     def read(self, query: Mapping[str, str]) -> bool:
         """Return this flag's value in the query. Raises InvalidRequest."""
         text = query.get(self.name, "0").lower()
-        if text in _YES:
+        if text in _TRUE_VALUES:
             return True
-        if text in _NO:
+        if text in _FALSE_VALUES:
             return False
         raise InvalidRequest(f"{text!r} is neither 1 nor 0", field=self.name)
 
 
-class WholeNumber(Parameter, frozen=True):
+class IntegerParameter(Parameter, frozen=True):
     """An integer parameter with a minimum and a maximum."""
 
     minimum: int
@@ -76,7 +76,7 @@ class WholeNumber(Parameter, frozen=True):
         return int(text)
 
 
-class Span(Parameter, frozen=True):
+class DurationParameter(Parameter, frozen=True):
     """A duration parameter: seconds, or a string such as 1m30s."""
 
     maximum_s: float
@@ -89,13 +89,13 @@ class Span(Parameter, frozen=True):
         text = query.get(self.name)
         if text is None:
             return None
-        seconds = parsed(duration_s, text, self.name)
+        seconds = parse_field(parse_duration_s, text, self.name)
         if seconds > self.maximum_s:
             raise InvalidRequest(f"at most {self.maximum_s:g} seconds are allowed", field=self.name)
         return seconds
 
 
-class Words(Parameter, frozen=True):
+class ListParameter(Parameter, frozen=True):
     """A list parameter: comma-separated, or given by repeating the field."""
 
     def schema(self) -> Schema:
@@ -106,7 +106,7 @@ class Words(Parameter, frozen=True):
         text = query.get(self.name)
         if not text:
             return ()
-        return tuple(word for word in text.split(",") if word)
+        return tuple(item for item in text.split(",") if item)
 
 
 class Choice(Parameter, frozen=True):
@@ -126,7 +126,7 @@ class Choice(Parameter, frozen=True):
         return text
 
 
-class TextLine(Parameter, frozen=True):
+class TextParameter(Parameter, frozen=True):
     """A short, single-line string parameter."""
 
     length_max: int

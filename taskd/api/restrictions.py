@@ -31,7 +31,7 @@ from taskd.util.formats.limits import BUILT_IN_TYPES
 
 RestrictedUsers = Mapping[str, tuple[str, ...]]  # type patterns by user
 
-ROWS_AT_ONCE = 200
+ROW_BATCH_SIZE = 200
 
 SUBMISSION_FIELDS = frozenset(
     {
@@ -119,7 +119,7 @@ _DEFAULT_RETRY = RetryRequest()
 _DEFAULT_SPEC = TaskSpec(type="")
 
 
-def patterns_of(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str, ...] | None:
+def allowed_type_patterns(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str, ...] | None:
     """Return the type patterns that this table restricts a caller to, or None if the caller is unrestricted.
 
     While any user is restricted, an unlisted UID without a name gets no types, unless it is the daemon's own. A
@@ -128,13 +128,13 @@ def patterns_of(caller: Caller, restricted_users: RestrictedUsers) -> tuple[str,
     """
     if caller.user in restricted_users:
         return restricted_users[caller.user]
-    is_own_user = caller.is_admin and caller.user == str(os.geteuid())
-    return () if restricted_users and caller.user.isdecimal() and not is_own_user else None
+    is_daemon_user = caller.is_admin and caller.user == str(os.geteuid())
+    return () if restricted_users and caller.user.isdecimal() and not is_daemon_user else None
 
 
 def with_restrictions(caller: Caller, service: Service) -> Caller:
     """Apply this node's table to a caller. A listed user is never an administrator, whatever their groups or token."""
-    patterns = patterns_of(caller, service.restricted_users)
+    patterns = allowed_type_patterns(caller, service.restricted_users)
     if patterns is None:
         return caller
     allowlists = caller.allowlists if patterns in caller.allowlists else (*caller.allowlists, patterns)
@@ -151,7 +151,7 @@ def _matches(type: str, patterns: tuple[str, ...]) -> bool:
     return bool(type) and type not in BUILT_IN_TYPES and any(fnmatchcase(type, pattern) for pattern in patterns)
 
 
-def denied(caller: Caller, action: str, field: str | None = None) -> Forbidden:
+def restriction_error(caller: Caller, action: str, field: str | None = None) -> Forbidden:
     """Build the error for a restricted user. `action` follows the words "may not"."""
     patterns = " and to ".join(", ".join(patterns) or "none" for patterns in caller.allowlists)
     problem = f"{caller.user} may not {action}: [api.restricted_users] restricts this user to the types {patterns}"
@@ -162,20 +162,20 @@ def denied(caller: Caller, action: str, field: str | None = None) -> Forbidden:
 def check_submission(caller: Caller, submission: Submission) -> None:
     """Raise Forbidden unless this restricted caller may submit this task."""
     if not may_use_type(caller, submission.type):
-        raise denied(caller, f"submit a task of type {submission.type!r}", "type")
-    if field := _first_field_outside(SUBMISSION_FIELDS, submission, _DEFAULT_SUBMISSION):
-        raise denied(caller, "set this field", field)
+        raise restriction_error(caller, f"submit a task of type {submission.type!r}", "type")
+    if field := _first_disallowed_field(SUBMISSION_FIELDS, submission, _DEFAULT_SUBMISSION):
+        raise restriction_error(caller, "set this field", field)
 
 
 def check_retry(caller: Caller, retry: RetryRequest) -> None:
     """Raise Forbidden unless this restricted caller may use the options of this retry."""
-    if field := _first_field_outside(_RETRY_FIELDS, retry, _DEFAULT_RETRY):
-        raise denied(caller, "set this field", field)
+    if field := _first_disallowed_field(_RETRY_FIELDS, retry, _DEFAULT_RETRY):
+        raise restriction_error(caller, "set this field", field)
 
 
-def _first_field_outside(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
-    for field, given, unset in zip(value.__struct_fields__, astuple(value), astuple(default), strict=True):
-        if field not in allowed and given != unset:
+def _first_disallowed_field(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
+    for field, actual, unset in zip(value.__struct_fields__, astuple(value), astuple(default), strict=True):
+        if field not in allowed and actual != unset:
             return field
     return ""
 
@@ -186,17 +186,17 @@ def check_registration(user: str, declaration: ServiceDeclaration, restricted_us
     A service receives the params of all tasks of its types, and controls their results.
     """
     if user not in restricted_users:
-        raise may_not_register(user)
+        raise registration_forbidden_error(user)
     caller = Caller(user, is_admin=False, allowlists=(restricted_users[user],))
     for type in declaration.types:
         if not may_use_type(caller, type):
-            raise denied(caller, f"register the type {type!r}", "types")
+            raise restriction_error(caller, f"register the type {type!r}", "types")
     if _LOOPBACK_URL.fullmatch(declaration.url) is None:
         problem = f"{user} may register only a loopback address: 127.0.0.1, [::1] or localhost"
         raise Forbidden(problem, field="url", advice="publish a container's port there, or ask an administrator")
 
 
-def may_not_register(user: str) -> Forbidden:
+def registration_forbidden_error(user: str) -> Forbidden:
     """Build the error for a user who is neither an administrator nor a restricted user."""
     return Forbidden(f"only administrators and the users in [api.restricted_users] may register services, not {user}")
 
@@ -222,17 +222,17 @@ class _RestrictedTasks:
         self.count = tasks.count
         self.reported_progress = tasks.reported_progress
         self.uploading_archive = tasks.uploading_archive
-        self.held_up = tasks.held_up
+        self.held_up = tasks.delayed_tasks
         self.is_provisional = tasks.is_provisional
         # These resolve a reference, whose row is read next.
-        self.ending_in = tasks.ending_in
+        self.ending_in = tasks.ids_with_suffix
         self.jobs = tasks.jobs
         self.newest = tasks.newest
         self.states = tasks.states
         self.stored_ids = tasks.stored_ids
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise denied(self._caller, "do this")
+        raise restriction_error(self._caller, "do this")
 
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
@@ -240,9 +240,9 @@ class _RestrictedTasks:
         """Check and submit new tasks. A retry may repeat a task that was submitted before its owner was restricted."""
         for task in tasks:
             if not may_use_type(self._caller, task.spec.type):
-                raise denied(self._caller, f"submit a task of type {task.spec.type!r}")
-            if field := _first_field_outside(_SPEC_FIELDS, task.spec, _DEFAULT_SPEC):
-                raise denied(self._caller, f"submit a task with `{field}`")
+                raise restriction_error(self._caller, f"submit a task of type {task.spec.type!r}")
+            if field := _first_disallowed_field(_SPEC_FIELDS, task.spec, _DEFAULT_SPEC):
+                raise restriction_error(self._caller, f"submit a task with `{field}`")
         receipt = await self._tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
         self._checked_ids.update(task.id for task in tasks if task.id not in receipt.known)
         return receipt
@@ -251,7 +251,7 @@ class _RestrictedTasks:
         rows = await self._tasks.rows(ids)
         for row in rows:
             if not may_use_type(self._caller, row.type):
-                raise denied(self._caller, f"read the task {id_text(row.id)}")
+                raise restriction_error(self._caller, f"read the task {id_text(row.id)}")
         return rows
 
     async def watch(self, ids: list[bytes]) -> Watch:
@@ -259,8 +259,8 @@ class _RestrictedTasks:
         watch = await self._tasks.watch(ids)
         try:
             unchecked = [task_id for task_id in ids if task_id not in self._checked_ids]
-            for start in range(0, len(unchecked), ROWS_AT_ONCE):
-                await self.rows(unchecked[start : start + ROWS_AT_ONCE])
+            for start in range(0, len(unchecked), ROW_BATCH_SIZE):
+                await self.rows(unchecked[start : start + ROW_BATCH_SIZE])
         except BaseException:
             watch.close()
             raise
@@ -270,9 +270,9 @@ class _RestrictedTasks:
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
         await self.rows([id])
-        async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as parts:
-            async for part in parts:
-                yield part
+        async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Scan for visible rows. A page's cursor is the position of its last row, so a hidden row must not end

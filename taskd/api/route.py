@@ -25,18 +25,18 @@ class Route(Struct, frozen=True):
     path: str
     handler: Handler
     summary: str
-    answers: dict[str, tuple[object, ...]]
+    responses: dict[str, tuple[object, ...]]
     parameters: tuple[Parameter, ...] = ()
     body: object = None
     body_may_be_empty: bool = False
     takes_archive: bool = False  # The body may be any size; the handler gets it unread, as `ApiRequest.upload`.
-    by_leader: bool = True  # False: handled by the receiving node, for its own clients only
+    needs_leader: bool = True  # False: handled by the receiving node, for its own clients only
     # True: the receiving node also serves other nodes. Use this only if the response does not depend on what a node
     # claims about its users.
-    by_node_for_nodes: bool = False
-    makes_tasks: bool = False
-    changes: bool = False  # Mutating requests are written to the audit log.
-    gives_all: bool = False  # The response has all of the cluster's data, so the request is audited too.
+    allows_peers: bool = False
+    creates_tasks: bool = False
+    is_mutating: bool = False  # Mutating requests are written to the audit log.
+    exposes_all_data: bool = False  # The response has all of the cluster's data, so the request is audited too.
     # Set if the request only reads tasks, so a standby may be able to serve it. The function returns the IDs of those
     # tasks, or None if the request can read any task.
     reads: Callable[[ApiRequest], list[bytes] | None] | None = None
@@ -47,6 +47,6 @@ class Route(Struct, frozen=True):
     allows_restricted: bool = False  # The users in [api.restricted_users] may use this route (restrictions.py).
     # The request creates something that runs for as long as the caller has access. A task may not send it, because the
     # token or account that submitted the task is unknown.
-    refuses_tasks: bool = False
+    rejects_task_callers: bool = False
     errors: tuple[int, ...] = ()
-    otherwise: dict[int, object] = {}
+    other_responses: dict[int, object] = {}

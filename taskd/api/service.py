@@ -111,7 +111,7 @@ class ApiResponse(Struct, frozen=True):
     content_type: str = "application/json"
     body: bytes = b""
     stream: AsyncIterator[bytes] | None = None
-    did: str = ""  # for the audit log: what was changed or returned, if known
+    audit_note: str = ""  # for the audit log: what was changed or returned, if known
 
 
 class HandlerDefaults(Struct, frozen=True):
@@ -135,7 +135,7 @@ class Receipt(Struct, frozen=True):
     durability: Literal["local", "replicated"]
 
 
-class OwnReads(Enum):
+class LocalReads(Enum):
     """Which reads a non-leader node may serve from its local store."""
 
     NOTHING = 0
@@ -154,12 +154,12 @@ class Service(Struct):
     cluster: ClusterService
     tasks: TaskService
     time_slicer: TimeSlicer
-    reads_own: bool  # Users see only their own tasks ([api] read).
+    reads_only_own_tasks: bool  # Users see only their own tasks ([api] read).
     failures: FailedRequests = field(default_factory=FailedRequests)
     restricted_users: Mapping[str, tuple[str, ...]] = {}  # [api.restricted_users]; replaced by a reload
 
 
-class CleanOrder(Struct, frozen=True):
+class CleanRequest(Struct, frozen=True):
     """What `taskd clean` asks the file store to delete."""
 
     tasks: set[bytes] = set()  # the finished tasks whose files are released
@@ -172,7 +172,7 @@ class CleanedArchives(Struct, frozen=True):
     """How much a CleanRequest deleted, and which of its archives are still stored."""
 
     deleted_bytes: int
-    staying: set[str]
+    remaining: set[str]
 
 
 class NodeService(Protocol):
@@ -192,7 +192,7 @@ class NodeService(Protocol):
         Raises NoLeader, Unavailable.
         """
 
-    async def own_reads(self) -> OwnReads:
+    async def local_reads(self) -> LocalReads:
         """Return which reads this node may serve while it is not the leader. Waits briefly if a leader is imminent."""
 
     def now_utc(self) -> float:
@@ -240,14 +240,14 @@ class NodeService(Protocol):
     def reload(self) -> Callable[[], Awaitable[Reloaded]]:
         """A function that reloads this node's key, settings, certificate and handlers."""
 
-    def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
+    def set_pause(self, user: str, pause_request: PauseRequest | None, /) -> Awaitable[OwnWorker]:
         """Temporarily pause this node's worker, or resume it (None). Raises Conflict if this node has no worker."""
 
     @property
     def registrations(self) -> ServiceRegistry | None:
         """The service registry of this node's worker, or None if it has no worker."""
 
-    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+    async def forward_to_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
         """Forward a request, which may block for `wait_s`, to the worker daemon on this machine."""
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
@@ -262,7 +262,7 @@ class NodeService(Protocol):
     async def read_stream(self, caller: Caller, name: str, /) -> ApiResponse:
         """Return the archive that a shim sends to a stream. Raises NotFound, WorkerUnreachable, Unavailable."""
 
-    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
         """Delete archives, unless another task or a schedule references them or they were just stored again.
 
         Raises Unavailable, StoreError, Overloaded.
@@ -271,7 +271,7 @@ class NodeService(Protocol):
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
         """Return the archives that no reachable scheduler has. Raises Unavailable, DiskFull."""
 
-    def keeping_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
+    def protecting_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
         """Protect these archives from deletion while the block submits tasks that need them.
 
         The context manager yields the archives that are already absent, like `absent_archives`.
@@ -292,9 +292,9 @@ class ServiceRegistry(Protocol):
 
 
 class ClusterService(Protocol):
-    """The nodes, handlers, queues and schedules. Called only on the leader, or if `own_reads` allows it."""
+    """The nodes, handlers, queues and schedules. Called only on the leader, or if `local_reads` allows it."""
 
-    def is_away(self, node_id: int, /) -> bool:
+    def is_offline(self, node_id: int, /) -> bool:
         """Whether this worker is known to be disconnected. Only the leader knows that."""
 
     def nodes(self) -> list[NodeView]:
@@ -335,13 +335,13 @@ class ClusterService(Protocol):
     def limits(self) -> list[LimitView]:
         """Return all limits in use."""
 
-    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+    def would_reject(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker would currently reject this task because of its owner or origin."""
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker is connected and not drained, but could never run this task."""
 
-    def is_scheduler_away(self) -> bool:
+    def is_any_scheduler_offline(self) -> bool:
         """Whether a task whose files are missing would wait for another scheduler."""
 
     def finished_age_max_s(self) -> float:
@@ -381,7 +381,7 @@ class TaskService(Protocol):
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         """Ask the worker of an attempt to connect it to a stream. Returns False if the worker is not connected."""
 
-    async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
+    async def query_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
         """Send a directory query to a worker and return its msgpack response. Raises NotFound, Unavailable."""
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
@@ -414,7 +414,7 @@ class TaskService(Protocol):
     def progress(self, array: bytes) -> dict[str, int] | None:
         """Count an array's tasks by state. Return None if the array is still waiting or has finished."""
 
-    def held_up(self) -> dict[bytes, bytes]:
+    def delayed_tasks(self) -> dict[bytes, bytes]:
         """Return the running tasks that cannot store their files, followed by those with a slow setup.
 
         Each task ID maps to its array's ID, or to b"" if it has none.
@@ -429,7 +429,7 @@ class TaskService(Protocol):
     async def count(self, array: TaskRow) -> dict[str, int]:
         """Count an array's tasks by state. Unlike `progress`, this also works after the array has finished."""
 
-    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
+    async def ids_with_suffix(self, suffix: str, limit: int) -> list[bytes]:
         """Return the IDs that end with these hexadecimal digits."""
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
@@ -468,7 +468,7 @@ class TaskService(Protocol):
         Concurrent callers are served round-robin, one slice at a time.
         """
 
-    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+    def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
         """Stream batches of events from now until closed. If the reader is too slow, the last event is a `gap`."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
@@ -483,7 +483,7 @@ class TaskService(Protocol):
 class MetadataRows(Protocol):
     """The metadata rows that scheduler/disk/metadata.py keeps in memory."""
 
-    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
+    def rows_of_kind(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         """Return all rows of one kind."""
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:

@@ -14,7 +14,7 @@ from taskd.api.service import Receipt, Service
 from taskd.api.sweeps import Sweeps
 from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives, Deletion, archives_of_task, inherited_states
-from taskd.core.tasks.arrays import count_of, is_array
+from taskd.core.tasks.arrays import array_size, is_array
 from taskd.core.tasks.checkpoints import newest_files, state_for_retry
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import FINAL, SUCCEEDED, Condition, TaskSpec, decode_record, decode_spec, sent_archives
@@ -24,7 +24,7 @@ from taskd.schema.tasks import StoredFiles
 from taskd.store.base import Query
 from taskd.util.formats.deletions import deletion_text
 
-SHOWN_ENTRIES_MAX = 20_000  # The tasks of a larger sweep are not read for `taskd show`.
+SHOWN_ARRAY_TASKS_MAX = 20_000  # The tasks of a larger sweep are not read for `taskd show`.
 
 FilesKind = Literal["sent", "returned", "state"]
 
@@ -43,8 +43,8 @@ async def stored_files(row: TaskRow, service: Service) -> list[StoredFiles]:
     groups: list[tuple[FilesKind, set[str]]] = []
     if sent := set(sent_archives(spec)):
         groups.append(("sent", sent))
-    if spec.array is None or count_of((await Sweeps(service).of(row.id)).first.array) <= SHOWN_ENTRIES_MAX:
-        async for task in _finished_tasks_of(row, service):
+    if spec.array is None or array_size((await Sweeps(service).of_array(row.id)).first.array) <= SHOWN_ARRAY_TASKS_MAX:
+        async for task in _finished_tasks(row, service):
             if (returned := _returned_archives(task)) is not None:
                 groups.append(("returned", returned))
             if not task.retried_as and (state := _state_archives(task)):
@@ -58,7 +58,7 @@ def _count_by_status(groups: list[tuple[FilesKind, set[str]]], absent: AbsentArc
     counts = Counter[tuple[FilesKind, str]]()
     deleted_utc: dict[tuple[FilesKind, str], float] = {}
     for kind, names in groups:
-        if (deletion := deletion_among(names, absent)) is not None:
+        if (deletion := latest_deletion(names, absent)) is not None:
             counts[kind, deletion.reason] += 1
             deleted_utc[kind, deletion.reason] = max(deletion.at_utc, deleted_utc.get((kind, deletion.reason), 0.0))
         else:
@@ -68,16 +68,16 @@ def _count_by_status(groups: list[tuple[FilesKind, set[str]]], absent: AbsentArc
     ]
 
 
-def deletion_among(names: set[str], absent: AbsentArchives) -> Deletion | None:
+def latest_deletion(names: set[str], absent: AbsentArchives) -> Deletion | None:
     """Return the latest recorded deletion of any of these archives."""
     return max(filter(None, map(absent.get, names)), key=lambda deletion: deletion.at_utc, default=None)
 
 
-async def _finished_tasks_of(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
+async def _finished_tasks(row: TaskRow, service: Service) -> AsyncIterator[TaskRow]:
     """Yield the task itself if it has finished or, for an array, the finished tasks of its sweep."""
     if is_array(row.id):
-        async for entry in scan_rows(Query(states=tuple(FINAL), array=row.id), Sweeps(service)):
-            yield entry
+        async for array_task in scan_rows(Query(states=tuple(FINAL), array=row.id), Sweeps(service)):
+            yield array_task
     elif row.state in FINAL:
         yield row
 
@@ -99,7 +99,7 @@ def _state_archives(row: TaskRow) -> set[str]:
     state = state_for_retry(row)
     if state is None or state.newest is None:
         return set()
-    return set(state.newest.copy.archives)
+    return set(state.newest.snapshot.archives)
 
 
 # -- Submitting --------------------------------------------------------------------------------------------------------
@@ -117,28 +117,28 @@ async def submit_with_inputs(
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
     required = await _required_archives(specs, service)
     # Check first, so that a rejected request protects nothing. Check again to catch deletions in between.
-    _refuse_deleted(required, await service.node.absent_archives(set(required)), service)
-    async with service.node.keeping_archives(
+    _check_not_deleted(required, await service.node.absent_archives(set(required)), service)
+    async with service.node.protecting_archives(
         required.keys() | await _archives_kept_by_retries(specs, service)
     ) as absent:
-        _refuse_deleted(required, absent, service)
+        _check_not_deleted(required, absent, service)
         return await service.tasks.submit(tasks, run, may_use_reserve=may_use_reserve)
 
 
-def final_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
+def permanent_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
     """Return the permanent deletions among these absent archives, by archive name.
 
     An eviction is not permanent while another scheduler is offline, because that scheduler may still have a replica.
     """
     deletions = {name: deletion for name, deletion in absent.items() if deletion is not None}
-    if deletions and service.cluster.is_scheduler_away():
+    if deletions and service.cluster.is_any_scheduler_offline():
         return {name: deletion for name, deletion in deletions.items() if deletion.reason != "evicted"}
     return deletions
 
 
-def _refuse_deleted(required: dict[str, bytes], absent: AbsentArchives, service: Service) -> None:
+def _check_not_deleted(required: dict[str, bytes], absent: AbsentArchives, service: Service) -> None:
     """Raise FilesDeleted if a required archive was permanently deleted. `required` maps each to its source task."""
-    for name, deletion in final_deletions(absent, service).items():
+    for name, deletion in permanent_deletions(absent, service).items():
         if name in required:
             source = id_text(required[name])
             raise FilesDeleted(
@@ -156,7 +156,7 @@ async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[st
         for row in await service.tasks.rows([condition.id]):
             if not decode_spec(row.spec).returns_files:
                 continue
-            async for task in _finished_tasks_of(row, service):
+            async for task in _finished_tasks(row, service):
                 if task.state == SUCCEEDED or condition.allows_failure:
                     returned = _returned_archives(task)
                     required |= dict.fromkeys(_state_archives(task) if returned is None else returned, task.id)
@@ -173,9 +173,11 @@ async def _archives_kept_by_retries(specs: list[TaskSpec], service: Service) -> 
     retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]
     if not retried:
         return names
-    old_before_utc = service.node.now_utc() - service.cluster.finished_age_max_s()
+    expired_before_utc = service.node.now_utc() - service.cluster.finished_age_max_s()
     for row in await service.tasks.rows(retried):
-        if 0 < row.finished_s < old_before_utc:
-            async for entry in _finished_tasks_of(row, service):
-                names |= (_returned_archives(entry) or set()) | archives_of_task(entry).of_newest
+        if 0 < row.finished_s < expired_before_utc:
+            async for array_task in _finished_tasks(row, service):
+                names |= (_returned_archives(array_task) or set()) | archives_of_task(
+                    array_task
+                ).newest_snapshot_archives
     return names

@@ -7,14 +7,14 @@ import asyncio
 from taskd.api.service import Service, Watch
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import change_of
-from taskd.api.unwritten_entries import watch_entries
+from taskd.api.unmaterialized_tasks import watch_with_unmaterialized
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
 
 
 async def watch_all(ids: list[bytes], service: Service) -> Watch:
     """Watch for these tasks to finish. An array is reported under its own ID once its whole sweep has finished."""
-    watch = await watch_entries(ids, service)
+    watch = await watch_with_unmaterialized(ids, service)
     return _SweepWatch(watch, ids, service) if any(map(is_array, ids)) else watch
 
 
@@ -33,39 +33,43 @@ class _SweepWatch:
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
-        ended: list[Change] = []
-        while changes := await self._watch.next(0 if ended else max(0.0, deadline - clock())):
+        finished: list[Change] = []
+        while changes := await self._watch.next(0 if finished else max(0.0, deadline - clock())):
             postponed: dict[bytes, bytes] = {}  # awaited array -> unfinished array to watch instead
             sweeps = Sweeps(self._service)
             for change in changes:
-                wanted = self._awaited_ids.pop(change.id, [])
+                awaited_ids = self._awaited_ids.pop(change.id, [])
                 if is_array(change.id):
-                    ended += await self._ended_sweeps(wanted, sweeps, postponed)
-                elif wanted:
-                    ended.append(change)
+                    finished += await self._finished_sweeps(awaited_ids, sweeps, postponed)
+                elif awaited_ids:
+                    finished.append(change)
             if not postponed:
                 break
             for array_id, unfinished in postponed.items():
                 self._awaited_ids.setdefault(unfinished, []).append(array_id)
             self._watch.close()
-            self._watch = await watch_entries(list(self._awaited_ids), self._service)
-        return ended
+            self._watch = await watch_with_unmaterialized(list(self._awaited_ids), self._service)
+        return finished
 
-    async def _ended_sweeps(self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]) -> list[Change]:
+    async def _finished_sweeps(
+        self, arrays: list[bytes], sweeps: Sweeps, postponed: dict[bytes, bytes]
+    ) -> list[Change]:
         """Return a final Change for each of `arrays` whose whole sweep has finished.
 
         The other arrays are added to `postponed`, each mapped to an unfinished array in its sweep.
         """
-        ended = []
+        finished = []
         for array_id in arrays:
-            sweep = await sweeps.of(array_id)
+            sweep = await sweeps.of_array(array_id)
             if sweep.unfinished:
                 postponed[array_id] = sweep.unfinished[0].id
             else:
-                ended += [
-                    change_of(await sweeps.with_sweep_state(part.row)) for part in sweep.parts if part.id == array_id
+                finished += [
+                    change_of(await sweeps.with_sweep_state(sweep_array.row))
+                    for sweep_array in sweep.arrays
+                    if sweep_array.id == array_id
                 ]
-        return ended
+        return finished
 
     @property
     def open(self) -> int:

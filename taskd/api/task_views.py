@@ -11,27 +11,27 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import encode
-from taskd.api.conditions import condition_texts
+from taskd.api.conditions import format_condition
 from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import Entries, is_entry, number_of, short_id
+from taskd.core.tasks.arrays import ArrayTaskBuilder, array_index_of, is_array_task, short_id
 from taskd.core.tasks.checkpoints import earlier_run_s, newest_files, origin_line, resume_state
 from taskd.core.tasks.spec import (
+    MILLI_PER_UNIT,
     NO_ATTEMPT,
     NO_REPORT,
     NOTIFY,
     OPEN,
-    ORIGIN_START,
+    ORIGIN_TEXT_PREFIX,
     SUCCEEDED,
-    THOUSANDTHS_PER_UNIT,
     ArraySpec,
+    ArrayTask,
     Attempt,
-    Entry,
     ErrorInfo,
     FilesSpec,
     HttpCall,
-    LeftFiles,
+    LeftoverFiles,
     Outcome,
     ProjectSpec,
     Record,
@@ -62,16 +62,16 @@ from taskd.schema.tasks import (
     TaskView,
 )
 from taskd.util.formats.python_json import json_number
-from taskd.util.formats.urls import without_password
+from taskd.util.formats.urls import redact_password
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
 
-_FILES = b"files"  # An encoded report contains this field name if the task returned files.
-_COPIES = b"copies"  # likewise
-_METRICS = b"metrics"  # likewise
-_WORDS: dict[int, str] = {state: state.word for state in TaskState}
-_WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
+_FILES_FIELD = b"files"  # An encoded report contains this field name if the task returned files.
+_SNAPSHOTS_FIELD = b"copies"  # likewise
+_METRICS_FIELD = b"metrics"  # likewise
+_STATE_NAMES: dict[int, str] = {state: state.display_name for state in TaskState}
+_DELAYED_STATES = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
 _DECIDED_BY_ATTEMPT = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.TIMED_OUT})
 _read_json = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -94,12 +94,12 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
     """Return the fields shared by TaskView and TaskDetail, as keyword arguments."""
     last = deciding_attempt(record)
     reason, report = reason_and_report(row.state, record, last)
-    newest_copy = resume_state(row.id, spec, record).newest if spec.resumes else None
+    newest_snapshot = resume_state(row.id, spec, record).newest if spec.resumes else None
     return {
         "id": id_text(row.id),
         "type": row.type,
         "name": row.name,
-        "state": "cancelling" if row.state == OPEN and record.cancel_wanted else _WORDS[row.state],
+        "state": "cancelling" if row.state == OPEN and record.cancel_requested else _STATE_NAMES[row.state],
         "queue": row.queue,
         "priority": row.priority,
         "owner": row.owner,
@@ -118,15 +118,15 @@ def _common_fields(row: TaskRow, spec: TaskSpec, record: Record, service: Servic
         "retry_of": id_text(spec.retry_of) if spec.retry_of else None,
         "provisional": bool(row.finished_s) and service.tasks.is_provisional(row.commit_id),
         "count": service.tasks.progress(row.id) if spec.array is not None else None,
-        "array": id_text(spec.entry.array) if spec.entry is not None else None,
-        "index": spec.entry.number if spec.entry is not None else None,
+        "array": id_text(spec.array_task.array) if spec.array_task is not None else None,
+        "index": spec.array_task.index if spec.array_task is not None else None,
         "progress": service.tasks.reported_progress(row.id),
         "job_number": spec.job_number or None,
-        "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
+        "array_job_number": (spec.array_task.array_job_number or None) if spec.array_task is not None else None,
         "cancelled_by": record.cancelled_by or None,
-        "snapshotted": newest_copy.copy.taken_utc if newest_copy is not None else None,
+        "snapshotted": newest_snapshot.snapshot.taken_utc if newest_snapshot is not None else None,
         "earlier_seconds": earlier_run_s(spec, record.attempts),
-        "attempts_begun": sum(attempt.has_begun for attempt in record.attempts),
+        "attempts_begun": sum(attempt.has_launched for attempt in record.attempts),
     }
 
 
@@ -148,28 +148,28 @@ def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple
     return _reason(state, record, last, report), report
 
 
-def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -> str:
+def _reason(state: int, record: Record, last: Attempt | None, report: Report) -> str:
     """Return why a task finished or its newest attempt was lost. For a failed program, this is its last stderr line."""
     reason = record.reason or (last.reason if last is not None else "")
     if reason or state != TaskState.FAILED:
         return reason
-    if failure.error is not None:
-        return _shortened(f"{failure.error.type}: {failure.error.message}".rstrip(": "))
-    if failure.signal:
-        return f"killed by signal {failure.signal}"
-    return last_line(failure.stderr_tail) if failure.exit_code else ""
+    if report.error is not None:
+        return _truncate(f"{report.error.type}: {report.error.message}".rstrip(": "))
+    if report.signal:
+        return f"killed by signal {report.signal}"
+    return last_line(report.stderr_tail) if report.exit_code else ""
 
 
 def last_line(output: bytes) -> str:
     """Return the last non-blank line of `output`, truncated."""
     raw = output.rstrip().rpartition(b"\n")[2].lstrip()
-    if raw.startswith(f"taskd: {ORIGIN_START} ".encode()):  # The command itself printed nothing.
+    if raw.startswith(f"taskd: {ORIGIN_TEXT_PREFIX} ".encode()):  # The command itself printed nothing.
         return ""
     # UTF-8 has up to four bytes per character.
-    return _shortened(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())
+    return _truncate(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())
 
 
-def _shortened(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= COMMAND_CHARS_MAX else text[: COMMAND_CHARS_MAX - 1] + "…"
 
 
@@ -181,7 +181,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.shell:
         text = spec.shell
     elif spec.http is not None:
-        text = f"{spec.http.method} {without_password(spec.http.url)}"
+        text = f"{spec.http.method} {redact_password(spec.http.url)}"
     elif spec.type == NOTIFY and spec.after:
         text = f"notify after {short_id(spec.after[0].id)}" + (" and others" if len(spec.after) > 1 else "")
     elif spec.params in (b"", b"{}") or spec.type == "python":  # A function's params reference its archives.
@@ -189,7 +189,7 @@ def command_text(spec: TaskSpec) -> str:
     else:
         text = f"{spec.type} {spec.params[: COMMAND_CHARS_MAX * 4].decode(errors='replace')}"
     text = " ".join(text[: COMMAND_CHARS_MAX * 4].split())
-    return _shortened(text)
+    return _truncate(text)
 
 
 # -- One task ----------------------------------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
         spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params)
     deciding = deciding_attempt(record)
     report = decode_report(deciding.report) if deciding is not None else NO_REPORT
-    is_waiting = row.state in _WAITING_FOR_A_TIME
+    is_waiting = row.state in _DELAYED_STATES
     return TaskDetail(
         **_common_fields(row, spec, record, service),
         **_spec_fields(spec),
@@ -228,8 +228,8 @@ def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> 
         return {}
     attempts = reversed(record.attempts) if spec.resumes else record.attempts[-1:]
     recorded = (metrics for attempt in attempts if (metrics := decode_report(attempt.report).metrics))
-    found = service.tasks.newest_metrics(row.id) or next(recorded, {})
-    return {name: json_number(value) for name, value in found.items()}
+    latest = service.tasks.newest_metrics(row.id) or next(recorded, {})
+    return {name: json_number(value) for name, value in latest.items()}
 
 
 def _hide_archive_names(files: FilesSpec) -> FilesSpec:
@@ -246,7 +246,7 @@ def _hide_archive_names(files: FilesSpec) -> FilesSpec:
     )
 
 
-def planned(task: NewTask, service: Service) -> TaskDetail:
+def dry_run_detail(task: NewTask, service: Service) -> TaskDetail:
     """Return a task as it would look after being submitted."""
     spec = task.spec
     state = TaskState.SCHEDULED if spec.not_before_utc > spec.submitted_s else TaskState.QUEUED
@@ -294,7 +294,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "secrets": spec.secrets,
         "cwd": spec.cwd,
         "submit_dir": spec.submit_dir.path if spec.submit_dir is not None else "",
-        "resources": {name: amount / THOUSANDTHS_PER_UNIT for name, amount in spec.resources.items()},
+        "resources": {name: amount / MILLI_PER_UNIT for name, amount in spec.resources.items()},
         "exclusive": spec.exclusive,
         "terminal": spec.terminal,
         "port": spec.port,
@@ -306,10 +306,10 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "retries": spec.retries,
         "backoff": BackoffRequest(backoff.initial_s, backoff.factor, backoff.max_s, backoff.jitter),
         "on_lost": spec.on_lost,
-        "after": [text for condition in spec.after for text in condition_texts(condition)],
+        "after": [text for condition in spec.after for text in format_condition(condition)],
         "array_spec": None if spec.array is None else _array_spec(spec.array),
-        "parameters": spec.entry.parameters if spec.entry is not None else {},
-        "item": spec.entry.item if spec.entry is not None else None,
+        "parameters": spec.array_task.parameters if spec.array_task is not None else {},
+        "item": spec.array_task.item if spec.array_task is not None else None,
         "send": list(files.send),
         "fetch": list(files.fetch),
         "resume": files.resume,
@@ -327,13 +327,13 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
 
 
 def _array_spec(array: ArraySpec) -> dict[str, str | int | None]:
-    numbers = ",".join(f"{first}-{last}" if last > first else str(first) for first, last in array.numbers)
+    indexes = ",".join(f"{first}-{last}" if last > first else str(first) for first, last in array.index_ranges)
     names = {"names": ",".join(array.names)} if array.names else {}
-    return {"numbers": numbers, "max_concurrent": array.max_concurrent, "max_failures": array.max_failures, **names}
+    return {"numbers": indexes, "max_concurrent": array.max_concurrent, "max_failures": array.max_failures, **names}
 
 
 def _http_view(http: HttpCall) -> HttpTarget:
-    return HttpTarget(without_password(http.url), cast(Any, http.method), http.headers, http.expect_status)
+    return HttpTarget(redact_password(http.url), cast(Any, http.method), http.headers, http.expect_status)
 
 
 def attempt_views(task_id: bytes, record: Record, service: Service) -> list[AttemptView]:
@@ -349,7 +349,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
         dispatched=attempt.dispatched_utc,
         started=attempt.started_utc or None,
         ended=attempt.ended_utc or None,
-        outcome=None if attempt.outcome is None else Outcome(attempt.outcome).word,
+        outcome=None if attempt.outcome is None else Outcome(attempt.outcome).display_name,
         fence=attempt.key(task_id).fence,
         exit_code=report.exit_code,
         signal=report.signal,
@@ -363,7 +363,7 @@ def _attempt_view(task_id: bytes, attempt: Attempt, service: Service) -> Attempt
         cpu_s=report.cpu_s,
         missed_submit_dir=report.missed_submit_dir,
         warnings=report.warnings,
-        leftover=_left_files_view(report.left),
+        leftover=_leftover_files_view(report.leftover),
         origin=attempt.origin.text if attempt.origin is not None else "",
     )
 
@@ -412,7 +412,7 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     worker, and a note on what is delaying it.
     """
     result = result_of_row(row, service, caller)
-    if result.result is not None or (row.finished_s and _METRICS not in row.record):
+    if result.result is not None or (row.finished_s and _METRICS_FIELD not in row.record):
         return result
     record = decode_record(row.record)
     spec = decode_spec(row.spec)
@@ -423,15 +423,15 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
     seconds = round(max(0.0, service.node.now_utc() - attempt.started_utc) + earlier_run_s(spec, record.attempts))
     progress = service.tasks.reported_progress(row.id)
     note = progress.text if progress is not None and progress.phase else ""
-    if service.cluster.is_away(attempt.worker):
+    if service.cluster.is_offline(attempt.worker):
         note = "its machine is not connected"
     return replace(result, seconds=seconds, worker_name=service.cluster.node_name(attempt.worker), note=note)
 
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
     """Build the results of up to 1,000 tasks that just finished. Raises NotFound."""
-    in_rows = _ids_that_need_rows(changes)
-    rows = {row.id: row for row in await service.tasks.rows(in_rows)} if in_rows else {}
+    row_ids = _ids_that_need_rows(changes)
+    rows = {row.id: row for row in await service.tasks.rows(row_ids)} if row_ids else {}
     is_provisional = cache(service.tasks.is_provisional)  # Hundreds of tasks can finish in one commit.
     node_name = cache(service.cluster.node_name)
 
@@ -451,11 +451,11 @@ def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
     """Return the IDs of tasks whose results cannot be built from their changes alone."""
     ids = []
     for change in changes:
-        if is_entry(change.id) or change.omitted_bytes:
+        if is_array_task(change.id) or change.omitted_bytes:
             ids.append(change.id)
             continue
         # Searching the encoded report for field names avoids decoding it.
-        has_files = _FILES in change.report or _COPIES in change.report
+        has_files = _FILES_FIELD in change.report or _SNAPSHOTS_FIELD in change.report
         may_have_earlier_files = change.state != SUCCEEDED and change.attempt  # with `resume`
         if has_files or may_have_earlier_files:
             ids.append(change.id)
@@ -472,24 +472,24 @@ def _result(
     """Build a task's result, redacted for `caller`. Array tasks and tasks with files require `row`."""
     report = decode_report(change.report)
     reason = change.reason
-    entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
+    array_task = ArrayTask(b"", array_index_of(change.id)) if is_array_task(change.id) else None
     files = report.files
     parameters: dict[str, str] = {}
     seconds = None if change.run_s is None else round(max(0.0, change.run_s), 3)
     origins: tuple[str, ...] = ()
-    copy = None
+    snapshot = None
     warnings = report.warnings
     if row is not None:
         spec = decode_spec(row.spec)
         record = decode_record(row.record)
-        entry = spec.entry
+        array_task = spec.array_task
         parameters = parameters_of(spec)
         seconds = _run_time_s(spec, record)
         if files is None and change.state != SUCCEEDED and spec.resumes:
             files = newest_files(record.attempts)  # An attempt that never started must not hide earlier files.
         if spec.resumes:
             origins = tuple(filter(None, map(origin_line, record.attempts)))
-            copy = _copied_files(row, spec, record, caller)
+            snapshot = _snapshot_files_view(row, spec, record, caller)
             warnings += _previous_snapshot_hint(row, spec, record)
     if files is not None:
         is_owner = row is not None and row.owner == caller.user
@@ -500,7 +500,7 @@ def _result(
     # Positional arguments, because a stream may have 100,000 results.
     return TaskResult(
         id_text(change.id),
-        _WORDS[change.state],
+        _STATE_NAMES[change.state],
         # No line breaks, because the result may become part of one line in a stream.
         _embedded_json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),
         report.exit_code,
@@ -510,8 +510,8 @@ def _result(
         change.attempt,
         change.state >= SUCCEEDED and is_provisional(change.commit_id),
         change.name,
-        entry.number if entry is not None else None,
-        id_text(entry.array) if entry is not None and entry.array else None,
+        array_task.index if array_task is not None else None,
+        id_text(array_task.array) if array_task is not None and array_task.array else None,
         files_view(files),
         id_text(row.retried_as) if row is not None and row.retried_as else None,
         warnings,
@@ -519,10 +519,10 @@ def _result(
         seconds,
         report.memory_peak_bytes or None,
         change.reason_code,
-        _left_files_view(report.left),
+        _leftover_files_view(report.leftover),
         worker_name=worker_name,
         origins=origins,
-        snapshot=copy,
+        snapshot=snapshot,
     )
 
 
@@ -530,22 +530,22 @@ def _previous_snapshot_hint(row: TaskRow, spec: TaskSpec, record: Record) -> tup
     """Return a warning if a task failed soon after resuming and an older snapshot is available."""
     if row.state != TaskState.FAILED or resume_state(row.id, spec, record).fallback is None:
         return ()
-    task = f"{short_id(spec.entry.array)}.NUMBER" if spec.entry is not None else short_id(row.id)
+    task = f"{short_id(spec.array_task.array)}.NUMBER" if spec.array_task is not None else short_id(row.id)
     return (f"it failed soon after resuming. If its state is damaged: taskd retry {task} --previous-snapshot",)
 
 
-def _copied_files(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:
+def _snapshot_files_view(row: TaskRow, spec: TaskSpec, record: Record, caller: Caller) -> SnapshotFilesView | None:
     """Return the newest snapshot of a `resume` task, from which clients can fetch files.
 
     Returns None if the task succeeded or has no snapshot. Other users see at most when the snapshot was taken.
     """
     assert spec.files is not None
-    if row.state == SUCCEEDED or (kept := resume_state(row.id, spec, record).newest) is None:
+    if row.state == SUCCEEDED or (newest := resume_state(row.id, spec, record).newest) is None:
         return None
     if not caller.is_admin and row.owner != caller.user:
-        return SnapshotFilesView(kept.copy.taken_utc) if spec.returns_files else None
+        return SnapshotFilesView(newest.snapshot.taken_utc) if spec.returns_files else None
     directory = spec.files.project.directory if spec.files.project is not None else ""
-    return SnapshotFilesView(kept.copy.taken_utc, kept.copy.index, spec.files.fetch, directory)
+    return SnapshotFilesView(newest.snapshot.taken_utc, newest.snapshot.index, spec.files.fetch, directory)
 
 
 def files_view(files: ReturnedFiles | None) -> FilesView | None:
@@ -557,13 +557,13 @@ def parameters_of(spec: TaskSpec) -> dict[str, str]:
 
     For a command, these are its input line or named parameters. For a handler, they are its params, if small.
     """
-    entry = spec.entry
+    array_task = spec.array_task
     params = spec.params
-    if entry is None:
+    if array_task is None:
         return {}
     if spec.type == "command":
-        has_line = entry.item not in ("", str(entry.number))
-        return {"item": entry.item} if has_line else entry.parameters
+        has_line = array_task.item not in ("", str(array_task.index))
+        return {"item": array_task.item} if has_line else array_task.parameters
     if spec.type in ("python", "http") or not params.startswith(b"{") or len(params) > PARAMS_SHOWN_BYTES_MAX:
         return {}
     try:
@@ -572,16 +572,16 @@ def parameters_of(spec: TaskSpec) -> dict[str, str]:
         return {}
 
 
-def parameters_by_number(sweep: Sweep) -> Callable[[int], dict[str, str]]:
+def parameters_by_index(sweep: Sweep) -> Callable[[int], dict[str, str]]:
     """Return a function that computes `parameters_of` an array task from its index. Fastest for ascending indexes."""
     array = sweep.first.array
-    entries = Entries(sweep.id, sweep.first.spec)
+    array_tasks = ArrayTaskBuilder(sweep.id, sweep.first.spec)
 
-    def parameters(number: int) -> dict[str, str]:
+    def parameters(index: int) -> dict[str, str]:
         try:
             if array.names:
-                return entries.parameters(number)
-            return parameters_of(entries.spec(number)) if array.items or sweep.first.spec.params else {}
+                return array_tasks.parameters(index)
+            return parameters_of(array_tasks.spec(index)) if array.items or sweep.first.spec.params else {}
         except (ValueError, IndexError, msgspec.DecodeError):  # The leader cancels the array at such an item.
             return {}
 
@@ -618,10 +618,12 @@ def cause_of(result: TaskResult) -> str:
     return result.reason
 
 
-def _left_files_view(left: LeftFiles | None) -> LeftoverFilesView | None:
-    if left is None:
+def _leftover_files_view(leftover: LeftoverFiles | None) -> LeftoverFilesView | None:
+    if leftover is None:
         return None
-    return LeftoverFilesView(left.count, left.bytes, left.largest_bytes, left.is_notable, left.is_lost)
+    return LeftoverFilesView(
+        leftover.count, leftover.bytes, leftover.largest_bytes, leftover.is_significant, leftover.is_lost
+    )
 
 
 def _error_view(error: ErrorInfo | None) -> ErrorView | None:

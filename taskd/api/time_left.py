@@ -15,7 +15,7 @@ from taskd.store.base import Query
 
 SUCCESSES_MIN = 5
 SAMPLE_MAX = 50
-SHORT_S = 5.0  # For shorter tasks the gaps between tasks matter, so throughput is measured instead.
+SHORT_TASK_S = 5.0  # For shorter tasks the gaps between tasks matter, so throughput is measured instead.
 OVERDUE_FACTOR = 1.5  # A task running this much longer than any success means that the successes are not typical.
 
 
@@ -63,11 +63,11 @@ def estimate_s(
         return None
     mean_s = fmean(durations)
     waiting = count["queued"] + count["to_come"]
-    if mean_s < SHORT_S:
+    if mean_s < SHORT_TASK_S:
         span_s = max(end_utc for _, end_utc in successes) - min(start_utc for start_utc, _ in successes)
         return round((waiting + count["running"]) * span_s / len(successes)) or None
     remaining_s = sorted(max(0.0, start_utc + mean_s - now_utc) for start_utc in starts)
     if not waiting:
         return round(remaining_s[-1]) or None
-    rounds, place = divmod(waiting - 1, count["running"])  # Waiting tasks fill the slots round-robin.
-    return round(remaining_s[place * len(remaining_s) // count["running"]] + (rounds + 1) * mean_s)
+    rounds, slot_index = divmod(waiting - 1, count["running"])  # Waiting tasks fill the slots round-robin.
+    return round(remaining_s[slot_index * len(remaining_s) // count["running"]] + (rounds + 1) * mean_s)

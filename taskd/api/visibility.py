@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from taskd.api.restrictions import restricted_tasks
 from taskd.api.service import Caller, Service, TaskService, Watch
 from taskd.core.effects import Change
-from taskd.core.tasks.spec import ArraySpec, Attempt, Entry, Record, TaskSpec, decode_record, decode_spec, encode
+from taskd.core.tasks.spec import ArraySpec, ArrayTask, Attempt, Record, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
 from taskd.schema.cluster import EventFilter, EventView, NodeTask
@@ -27,7 +27,7 @@ from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
 
 
-def visible(row: TaskRow, user: str) -> TaskRow:
+def redact_row(row: TaskRow, user: str) -> TaskRow:
     """Return `row` as `user` may see it.
 
     Another user's task keeps only its ID, state, queue, owner, times, resources, newest worker, array indexes and Slurm
@@ -69,21 +69,21 @@ def _public_spec(spec: TaskSpec) -> TaskSpec:
         not_before_utc=spec.not_before_utc,
         deadline_utc=spec.deadline_utc,
         retry_of=spec.retry_of,
-        array=ArraySpec(spec.array.numbers) if spec.array is not None else None,
-        entry=_public_entry(spec.entry) if spec.entry is not None else None,
+        array=ArraySpec(spec.array.index_ranges) if spec.array is not None else None,
+        array_task=_public_array_task(spec.array_task) if spec.array_task is not None else None,
         job_number=spec.job_number,
         exclusive=spec.exclusive,
     )
 
 
-def _public_entry(entry: Entry) -> Entry:
-    return Entry(array=entry.array, number=entry.number, array_job_number=entry.array_job_number)
+def _public_array_task(array_task: ArrayTask) -> ArrayTask:
+    return ArrayTask(array=array_task.array, index=array_task.index, array_job_number=array_task.array_job_number)
 
 
 def _public_record(record: Record) -> Record:
     return Record(
         attempts=[_public_attempt(attempt) for attempt in record.attempts[-1:]],
-        cancel_wanted=record.cancel_wanted,
+        cancel_requested=record.cancel_requested,
         due_utc=record.due_utc,
     )
 
@@ -101,7 +101,7 @@ def _public_attempt(attempt: Attempt) -> Attempt:
     )
 
 
-def _visible_change(change: Change, user: str) -> Change:
+def _redact_change(change: Change, user: str) -> Change:
     if change.owner == user:
         return change
     return Change(
@@ -115,13 +115,13 @@ def _visible_change(change: Change, user: str) -> Change:
     )
 
 
-def _visible_event(event: EventView, user: str) -> EventView:
+def _redact_event(event: EventView, user: str) -> EventView:
     if event.owner in ("", user):  # Node events have no owner.
         return event
     return EventView(kind=event.kind, at=event.at, id=event.id, node_id=event.node_id, owner=event.owner)
 
 
-def _visible_node_task(task: NodeTask, user: str) -> NodeTask:
+def _redact_node_task(task: NodeTask, user: str) -> NodeTask:
     if task.owner == user:
         return task
     return NodeTask(id=task.id, owner=task.owner, name="", command="")
@@ -133,21 +133,21 @@ def check_visible(row: TaskRow) -> None:
         raise Forbidden(f"the task belongs to {row.owner}; only its owner and administrators can see this")
 
 
-def viewer(caller: Caller, service: Service) -> str | None:
+def visible_owner(caller: Caller, service: Service) -> str | None:
     """Return the only user whose tasks this caller may see, or None if the caller may see all tasks."""
-    return caller.user if service.reads_own and not caller.is_admin else None
+    return caller.user if service.reads_only_own_tasks and not caller.is_admin else None
 
 
-def seen_by(caller: Caller, service: Service) -> Service:
+def service_for_caller(caller: Caller, service: Service) -> Service:
     """Wrap the service to enforce this caller's visibility and allowlist restrictions."""
-    if viewer(caller, service) is not None:
-        service = replace(service, tasks=_OwnTasks(service.tasks, caller.user))
+    if visible_owner(caller, service) is not None:
+        service = replace(service, tasks=_RedactingTaskService(service.tasks, caller.user))
     if caller.allowlists:
         service = replace(service, tasks=restricted_tasks(caller, service.tasks))
     return service
 
 
-class _OwnTasks:
+class _RedactingTaskService:
     """A TaskService that hides other users' tasks.
 
     Each allowed method is listed explicitly, so that a new method of the service cannot bypass `redact_row`.
@@ -161,7 +161,7 @@ class _OwnTasks:
         self.cancel = service.cancel
         self.requeue = service.requeue
         self.enter = service.enter
-        self.ask_directories = service.ask_directories
+        self.query_directories = service.query_directories
         self.send_signal = service.send_signal
         self.protect_files = service.protect_files
         self.end_executor = service.end_executor
@@ -171,7 +171,7 @@ class _OwnTasks:
         self.recorded_series = service.recorded_series
         self.newest_metrics = service.newest_metrics
         # Methods that return only IDs, states and counts, which are visible to every user.
-        self.ending_in = service.ending_in
+        self.ids_with_suffix = service.ids_with_suffix
         self.jobs = service.jobs
         self.newest = service.newest
         self.states = service.states
@@ -182,19 +182,19 @@ class _OwnTasks:
         self.explain_spec = service.explain_spec
 
     def running_on(self, node_id: int) -> list[NodeTask]:
-        return [_visible_node_task(task, self._user) for task in self._service.running_on(node_id)]
+        return [_redact_node_task(task, self._user) for task in self._service.running_on(node_id)]
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
-        return [visible(row, self._user) for row in await self._service.rows(ids)]
+        return [redact_row(row, self._user) for row in await self._service.rows(ids)]
 
     def reported_progress(self, id: bytes, user: str = "") -> ProgressView | None:
         """Return a task's progress if it belongs to this wrapper's user, else None. `user` is ignored."""
         return self._service.reported_progress(id, self._user)
 
-    def held_up(self) -> dict[bytes, bytes]:
+    def delayed_tasks(self) -> dict[bytes, bytes]:
         """Return the user's own tasks that are delayed by file transfers or setup."""
-        found = self._service.held_up()
-        return {task: array for task, array in found.items() if self.reported_progress(task) is not None}
+        all_tasks = self._service.delayed_tasks()
+        return {task: array for task, array in all_tasks.items() if self.reported_progress(task) is not None}
 
     async def explain(self, id: bytes) -> Explanation | None:
         """Explain why a task is waiting. Raises Forbidden for another user's task."""
@@ -206,26 +206,26 @@ class _OwnTasks:
     ) -> AsyncIterator[tuple[int, bytes]]:
         """Yield (offset, chunk) pairs of a task's output. Raises Forbidden for another user's task."""
         await self._check_visible(id)
-        async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as parts:
-            async for part in parts:
-                yield part
+        async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
     async def _check_visible(self, id: bytes) -> None:
         for row in await self.rows([id]):
             check_visible(row)
 
     async def watch(self, ids: list[bytes]) -> Watch:
-        return _OwnWatch(await self._service.watch(ids), self._user)
+        return _RedactingWatch(await self._service.watch(ids), self._user)
 
-    async def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
-        async with aclosing(cast(Any, self._service.events(wanted))) as found:
-            async for events in found:
-                yield [_visible_event(event, self._user) for event in events]
+    async def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
+        async with aclosing(cast(Any, self._service.events(event_filter))) as batches:
+            async for events in batches:
+                yield [_redact_event(event, self._user) for event in events]
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         return await self._service.usage(replace(query, owner=self._user), after)
 
-    def _restricted(self, query: Query) -> Query | None:
+    def _restrict_query(self, query: Query) -> Query | None:
         """Restrict a query on hidden fields to the user's own tasks. Returns None if nothing can match."""
         if query.names or query.labels or query.types:
             if query.owners and self._user not in query.owners:
@@ -234,19 +234,19 @@ class _OwnTasks:
         return query
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        restricted = self._restricted(query)
+        restricted = self._restrict_query(query)
         rows, before = await self._service.scan(restricted) if restricted is not None else ([], None)
-        return [visible(row, self._user) for row in rows], before
+        return [redact_row(row, self._user) for row in rows], before
 
     # `list` must be the last method, because it shadows the built-in type.
 
     async def list(self, query: Query) -> list[TaskRow]:
-        restricted = self._restricted(query)
+        restricted = self._restrict_query(query)
         rows = await self._service.list(restricted) if restricted is not None else []
-        return [visible(row, self._user) for row in rows]
+        return [redact_row(row, self._user) for row in rows]
 
 
-class _OwnWatch:
+class _RedactingWatch:
     """A Watch that reports other users' finished tasks without their names, results and reasons."""
 
     def __init__(self, watch: Watch, user: str) -> None:
@@ -255,7 +255,7 @@ class _OwnWatch:
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:
-        return [_visible_change(change, self._user) for change in await self._watch.next(timeout_s)]
+        return [_redact_change(change, self._user) for change in await self._watch.next(timeout_s)]
 
     @property
     def open(self) -> int:

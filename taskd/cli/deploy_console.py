@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from taskd.cli.output import clean, print_table, warn
+from taskd.cli.output import print_table, sanitize, warn
 
 if TYPE_CHECKING:
     from taskd.install.deploy.fleet import Fleet
@@ -24,33 +24,35 @@ class Terminal:
     def is_interactive(self) -> bool:
         return sys.stdin.isatty()
 
-    def say(self, line: str) -> None:
-        click.echo(clean(line))
+    def info(self, line: str) -> None:
+        click.echo(sanitize(line))
 
     def warn(self, line: str) -> None:
-        warn(clean(line, "\n").replace("\n", "\n  "))
+        warn(sanitize(line, "\n").replace("\n", "\n  "))
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        print_table(columns, [[clean(cell) for cell in row] for row in rows], optional=["SYSTEMD", "LIBC", "PROCESSOR"])
+        print_table(
+            columns, [[sanitize(cell) for cell in row] for row in rows], optional=["SYSTEMD", "LIBC", "PROCESSOR"]
+        )
 
-    def confirm(self, question: str) -> bool:
-        return click.confirm(question, err=True)
+    def confirm(self, prompt: str) -> bool:
+        return click.confirm(prompt, err=True)
 
-    def ask_password(self, question: str) -> str:
-        return str(click.prompt(question, hide_input=True, err=True))
+    def prompt_password(self, prompt: str) -> str:
+        return str(click.prompt(prompt, hide_input=True, err=True))
 
 
 @contextmanager
-def fleet_at_terminal() -> Iterator[Fleet]:
+def interactive_fleet() -> Iterator[Fleet]:
     """Open the Fleet, which manages machines over ssh, with this terminal for its messages and prompts.
 
     On exit, print the machines that failed. If there are any, the command exits with 1.
     """
     if sys.platform != "linux":
         raise click.ClickException("run this command on a machine in the cluster")
-    from taskd.install.deploy.fleet import opened_fleet
+    from taskd.install.deploy.fleet import open_fleet
 
-    with opened_fleet(Terminal()) as fleet:
+    with open_fleet(Terminal()) as fleet:
         try:
             yield fleet
         except KeyboardInterrupt:

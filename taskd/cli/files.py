@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TextIO
 
 import click
 
-from taskd.cli.output import bar_text, clean, note, size_text, warn
+from taskd.cli.output import bar_text, note, sanitize, size_text, warn
 from taskd.client import endpoints
 from taskd.client.directory import current_directory
 from taskd.client.draft import TaskDraft
@@ -25,20 +25,20 @@ from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
-    from taskd.client.answers import Result
     from taskd.client.files.fetched_files import FetchedFiles
     from taskd.client.files.task_inputs import TaskInputs
+    from taskd.client.responses import Result
 
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
 IN_MEMORY_BYTES = 1 << 20
 FIRST_LINE_BYTES_MAX = 256  # Linux reads this much of a script to find its interpreter.
 HEADER_BYTES_MAX = 16 << 10  # Search this much of a file for #SBATCH lines.
-SCRIPT_WORDS_MAX = 32  # Search the files named by this many leading arguments for #SBATCH lines.
-SILENCE_S = 3.0  # After this long, print that the command is waiting for its input.
+SCRIPT_ARGUMENTS_MAX = 32  # Search the files named by this many leading arguments for #SBATCH lines.
+INPUT_WARNING_DELAY_S = 3.0  # After this long, print that the command is waiting for its input.
 # Matches interpreters. The argument after an interpreter is a script.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
-_REPORTED = "taskd.reported_inputs"  # A key in click's `Context.meta`.
+_REPORTED_KEY = "taskd.reported_inputs"  # A key in click's `Context.meta`.
 
 
 class TransferBar:
@@ -49,7 +49,7 @@ class TransferBar:
         self._draw_at = 0.0
         self._is_drawn = False
 
-    def update(self, moved: int, size: int, now: float) -> str | None:
+    def update(self, transferred: int, size: int, now: float) -> str | None:
         """Return the text that replaces the terminal line, or None to leave it. A `size` of 0 ends the transfer."""
         if not size:
             text = "" if self._is_drawn else None
@@ -63,23 +63,23 @@ class TransferBar:
             return None
         self._draw_at = now + REDRAW_S
         self._is_drawn = True
-        rate = moved / (now - self._started_at)
-        fraction = min(moved / size, 1.0)  # A file may grow while it is sent.
-        return f"files {bar_text(fraction)} {size_text(moved)} of {size_text(size)}  {size_text(rate)}/s"
+        rate = transferred / (now - self._started_at)
+        fraction = min(transferred / size, 1.0)  # A file may grow while it is sent.
+        return f"files {bar_text(fraction)} {size_text(transferred)} of {size_text(size)}  {size_text(rate)}/s"
 
 
 _bar = TransferBar()
 
 
-def show_bytes(moved: int, size: int) -> None:
+def show_transfer_progress(transferred: int, size: int) -> None:
     """Show an archive's transfer progress, if stderr is a terminal."""
-    text = _bar.update(moved, size, time.monotonic())
+    text = _bar.update(transferred, size, time.monotonic())
     if text is not None and sys.stderr.isatty():
         columns = shutil.get_terminal_size().columns - 1
         click.echo(f"\r\x1b[K{text[:columns]}", nl=False, err=True)
 
 
-def is_input(file: TextIO | None) -> bool:
+def is_redirected(file: TextIO | None) -> bool:
     """Whether standard input is meant for the command: it is a file, pipe or socket, not a terminal."""
     try:
         mode = os.fstat(file.fileno()).st_mode if file is not None else 0
@@ -93,10 +93,10 @@ def has_unread_input(file: TextIO | None) -> bool:
 
     A pipe does not count: it has no position that would show whether the caller is reading it line by line.
     """
-    if file is None or not is_input(file):
+    if file is None or not is_redirected(file):
         return False
-    found = os.fstat(file.fileno())
-    return stat.S_ISREG(found.st_mode) and found.st_size > 0 and os.lseek(file.fileno(), 0, os.SEEK_CUR) == 0
+    status = os.fstat(file.fileno())
+    return stat.S_ISREG(status.st_mode) and status.st_size > 0 and os.lseek(file.fileno(), 0, os.SEEK_CUR) == 0
 
 
 def open_input(path: str, directory: str = "") -> BinaryIO | None:
@@ -104,10 +104,10 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
 
     The result is seekable, because it may have to be sent twice. It is None if the input is empty.
     """
-    keep = click.get_current_context().with_resource
+    close_on_exit = click.get_current_context().with_resource
     try:
         if path != "-":
-            file: BinaryIO = keep(open(os.path.join(directory, path), "rb"))  # noqa: SIM115 # closed by `close_on_exit`
+            file: BinaryIO = close_on_exit(open(os.path.join(directory, path), "rb"))  # noqa: SIM115 # closed by `close_on_exit`
         elif sys.stdin is None:
             return None
         else:
@@ -115,7 +115,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
         if not _can_seek(file):
             from tempfile import SpooledTemporaryFile
 
-            file = _spool(keep(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115 # closed by `close_on_exit`
+            file = _spool(close_on_exit(SpooledTemporaryFile(IN_MEMORY_BYTES)), file, path)  # noqa: SIM115 # closed by `close_on_exit`
         start = file.tell()
         is_empty = not file.read(1)
         file.seek(start)
@@ -142,29 +142,29 @@ def _spool(file: Any, pipe: BinaryIO, path: str) -> BinaryIO:
     text = f"waiting for the end of {path}"
     if path == "-":
         text = f"waiting for the end of standard input. If the task needs none, add < {os.devnull}"
-    waiting = Timer(SILENCE_S, warn, (text,))
-    waiting.daemon = True
-    waiting.start()
+    warning_timer = Timer(INPUT_WARNING_DELAY_S, warn, (text,))
+    warning_timer.daemon = True
+    warning_timer.start()
     try:
         shutil.copyfileobj(pipe, file)
     finally:
-        waiting.cancel()
+        warning_timer.cancel()
     file.seek(0)
     return file  # type: ignore[no-any-return]
 
 
-def report_left(session: Session, results: Sequence[Result]) -> None:
+def report_leftover_files(session: Session, results: Sequence[Result]) -> None:
     """Warn about any significant leftover files that these tasks have on their workers."""
-    from taskd.client.left_files import left_files_line
+    from taskd.client.leftover_files import leftover_files_line
 
-    if line := left_files_line(session.transport, results):
-        warn(clean(line))
+    if line := leftover_files_line(session.transport, results):
+        warn(sanitize(line))
 
 
-def report_fetched(returned: FetchedFiles) -> None:
+def report_fetched(fetched: FetchedFiles) -> None:
     """Print which files were replaced, written elsewhere or not written, and how many tasks have no files."""
-    for sentence in returned.sentences():
-        warn(clean(sentence))
+    for message in fetched.messages():
+        warn(sanitize(message))
 
 
 class MissingFile(NamedTuple):
@@ -173,7 +173,7 @@ class MissingFile(NamedTuple):
     path: str
     problem: str  # follows the path in the message
     option: str = ""  # the option that sends it; empty if the command must use a different path
-    other_ways: str = ""
+    alternatives: str = ""
     is_script: bool = False
     is_argument: bool = True  # False if it does not appear on the command line.
     may_be_output: bool = False  # A directory or an ignored file, which a correct command often uses for output.
@@ -187,45 +187,45 @@ def check_command(
     Obvious mistakes are reported immediately: as a warning, or as UsageError if the command's script cannot run. The
     returned files are only candidates for `warn_about_missing_files`. `inputs` is None if the task sends no files.
     """
-    words = task.words
-    if not words:
+    argv = task.command_args
+    if not argv:
         return []
-    _check_line_ends(words[0], words[1:])
-    _check_sbatch_lines(task, words, directory)
-    missing = [] if task.cwd is not None else list(_missing_arguments(task, words, inputs, directory))
+    _check_line_endings(argv[0], argv[1:])
+    _check_sbatch_lines(task, argv, directory)
+    missing = [] if task.cwd is not None else list(_missing_arguments(task, argv, inputs, directory))
     if task.argv is not None and not directory:
-        _check_executable(words[0], task)
+        _check_executable(argv[0], task)
     if inputs is not None:
-        missing += [_unsent(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
+        missing += [_unsent_file(path, path, is_ignored=True)._replace(is_argument=False) for path in inputs.ignored]
     elif missing and not task.after_files:
         missing = _missing_without_sent_files(session, missing)
     if any(file.is_script for file in missing):
         needed = [file for file in missing if file.is_script or not file.may_be_output]
-        raise click.UsageError(_hint(needed))
+        raise click.UsageError(_hint_text(needed))
     if misnamed := [file for file in missing if not file.option]:  # These are wrong even if the command succeeds.
-        warn(_hint(misnamed))
+        warn(_hint_text(misnamed))
     return [file for file in missing if file.option]
 
 
-def hint_at_missing(missing: Sequence[MissingFile], reason: str | None = None) -> None:
+def warn_about_missing_files(missing: Sequence[MissingFile], reason: str | None = None) -> None:
     """Warn about the unsent files that the command most likely needs, with the options that send them.
 
     `reason` is why the task failed, and a file that it mentions comes first. It is None for a hint at submission.
     """
     likely = [file for file in missing if not file.may_be_output]
     if reason is not None:
-        named = [file for file in missing if _is_named_in(reason, file.path)]
-        if named:
-            likely.insert(0, named[0])
+        mentioned = [file for file in missing if _is_mentioned_in(reason, file.path)]
+        if mentioned:
+            likely.insert(0, mentioned[0])
         if not likely:
             likely = [file for file in missing if file.is_argument]
     if likely:
-        warn(_hint(likely))
+        warn(_hint_text(likely))
 
 
 def warn_once(text: str) -> None:
     """Print a warning unless it was printed before. The tasks of a TOML file often have the same files."""
-    reported: set[str] = click.get_current_context().meta.setdefault(_REPORTED, set())
+    reported: set[str] = click.get_current_context().meta.setdefault(_REPORTED_KEY, set())
     if text not in reported:
         reported.add(text)
         warn(text)
@@ -237,65 +237,67 @@ def _missing_without_sent_files(session: Session, missing: list[MissingFile]) ->
     Such a task starts in the current directory if its worker can. If that is possible, the result is empty and at most
     a hint is printed.
     """
-    here = current_directory()
-    if here is None:
+    working_directory = current_directory()
+    if working_directory is None:
         return missing
     if _is_only_worker(session):
         return []
     if not _may_run_as_submitter(session):
         cwd = "; or --cwd . if the workers see this directory"
-        return [file._replace(other_ways=file.other_ways + cwd) for file in missing]
+        return [file._replace(alternatives=file.alternatives + cwd) for file in missing]
     likely_inputs = [file for file in missing if not file.may_be_output]
-    is_on_network = here["required"]
+    is_on_network = working_directory["required"]
     if likely_inputs and not is_on_network:
         problem = "is not sent, so workers have it only if they share this directory"
-        note(_hint([file._replace(problem=problem) for file in likely_inputs]))
+        note(_hint_text([file._replace(problem=problem) for file in likely_inputs]))
     return []
 
 
-def _is_named_in(reason: str, path: str) -> bool:
+def _is_mentioned_in(reason: str, path: str) -> bool:
     """Whether a failure reason mentions this path as a whole word. A leading ../ is ignored."""
     name = path.rpartition("../")[2]  # git's error mentions .git, even in a subdirectory.
     return re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", reason) is not None
 
 
-def _hint(files: Sequence[MissingFile]) -> str:
+def _hint_text(files: Sequence[MissingFile]) -> str:
     """Format the first file's problem, followed by the options that would send all of these files."""
     first = files[0]
     options = " ".join(dict.fromkeys(file.option for file in files if file.option))
-    add = ": add" if first.is_script else ". If the command reads it, add"
-    return clean(f"{first.path} {first.problem}" + (f"{add} {options}{first.other_ways}" if first.option else ""))
+    lead_in = ": add" if first.is_script else ". If the command reads it, add"
+    return sanitize(
+        f"{first.path} {first.problem}" + (f"{lead_in} {options}{first.alternatives}" if first.option else "")
+    )
 
 
 def _missing_arguments(
-    task: TaskDraft, words: list[str], inputs: TaskInputs | None, directory: str
+    task: TaskDraft, argv: list[str], inputs: TaskInputs | None, directory: str
 ) -> Iterator[MissingFile]:
     """Yield the local files that a command's arguments reference and that the task will not find.
 
     A path is a whole argument, or the part after `=`. For an array, only the first task is checked.
     """
-    filled = _for_first_entry(task, words)
+    expanded = _expand_for_first_task(task, argv)
     fetch = task.fetch_patterns
-    if _has_braces(words):  # Otherwise no argument can reference the output of a single array task.
-        fetch = _for_first_entry(task, fetch)
-    script_positions = (0, 1) if INTERPRETER.match(words[0]) else (0,)
-    for position, (word, value) in enumerate(zip(words, filled, strict=True)):
+    if _has_braces(argv):  # Otherwise no argument can reference the output of a single array task.
+        fetch = _expand_for_first_task(task, fetch)
+    script_positions = (0, 1) if INTERPRETER.match(argv[0]) else (0,)
+    for position, (argument, value) in enumerate(zip(argv, expanded, strict=True)):
         if os.path.exists(os.path.join(directory, value)):
             path = value
-            typed = word
+            template = argument
             is_executed = position in script_positions
         else:
             path = value.partition("=")[2]
-            typed = word.partition("=")[2] or path
+            template = argument.partition("=")[2] or path
             is_executed = False
         local_path = os.path.join(directory, path)
         if _needs_no_sending(task, path, is_program=position == 0) or not os.path.exists(local_path):
             continue
         # Workers may have an absolute path.
         is_script = is_executed and os.path.isfile(local_path) and not path.startswith("/")
-        if not is_script and inputs is not None and inputs.returns(path, fetch):
+        if not is_script and inputs is not None and inputs.would_return(path, fetch):
             continue  # The command writes this file.
-        if file := _why_missing(path, typed, local_path, inputs):
+        if file := _diagnose_missing_file(path, template, local_path, inputs):
             yield file._replace(is_script=is_script, may_be_output=file.may_be_output or os.path.isdir(local_path))
 
 
@@ -305,50 +307,50 @@ def _needs_no_sending(task: TaskDraft, path: str, *, is_program: bool) -> bool:
         return True
     if is_program and not os.path.dirname(path):
         return True
-    top = os.path.normpath(path).split(os.sep)[0]
-    return bool(task.after_files) and top == "inputs"
+    top_directory = os.path.normpath(path).split(os.sep)[0]
+    return bool(task.after_files) and top_directory == "inputs"
 
 
-def _for_first_entry(task: TaskDraft, texts: list[str]) -> list[str]:
+def _expand_for_first_task(task: TaskDraft, texts: list[str]) -> list[str]:
     """Expand the placeholders in `texts` for the first array task. No-op if the task is not an array."""
     if task.array is None or not _has_braces(texts):
         return texts
-    from taskd.client.files.entry_files import of_first_entry
+    from taskd.client.files.per_task_files import expand_for_first_task
 
-    return of_first_entry(texts, task.array)
+    return expand_for_first_task(texts, task.array)
 
 
 def _has_braces(texts: list[str]) -> bool:
     return any("{" in text for text in texts)
 
 
-def _why_missing(path: str, typed: str, local_path: str, inputs: TaskInputs | None) -> MissingFile | None:
+def _diagnose_missing_file(path: str, template: str, local_path: str, inputs: TaskInputs | None) -> MissingFile | None:
     """Explain why a task will not find the file that its command references as `path`, or return None if it may.
 
     `template` is the path before placeholder expansion, and `local_path` is the file's location on this machine.
     """
     if IS_WINDOWS and path.find("\\") > 0:  # An argument that starts with a backslash is more likely a regex.
-        better = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
-        return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {better}")
-    if inputs is not None and inputs.has(path):
+        suggestion = os.path.basename(path) if os.path.isabs(path) else path.replace("\\", "/")
+        return MissingFile(path, f"is a Windows path, but workers run Linux: send the file, and write {suggestion}")
+    if inputs is not None and inputs.will_exist(path):
         return None
-    if inputs is not None and (name := inputs.arrival_of(local_path)):
+    if inputs is not None and (name := inputs.path_on_worker(local_path)):
         return MissingFile(path, f"arrives as {name}: write that name in the command")
     if os.path.isabs(path):
         return None
-    ignored = tuple(f"{top}/" for top in inputs.ignored) if inputs is not None else ()
-    file = _unsent(path, typed, is_ignored=f"{posixpath.normpath(path)}/".startswith(ignored))
+    ignored = tuple(f"{top_directory}/" for top_directory in inputs.ignored) if inputs is not None else ()
+    file = _unsent_file(path, template, is_ignored=f"{posixpath.normpath(path)}/".startswith(ignored))
     if path.endswith(".py") and not (inputs is not None and inputs.root):
-        return file._replace(other_ways=", or --project for the whole project with its packages")
+        return file._replace(alternatives=", or --project for the whole project with its packages")
     return file
 
 
-def _unsent(path: str, typed: str, *, is_ignored: bool) -> MissingFile:
+def _unsent_file(path: str, template: str, *, is_ignored: bool) -> MissingFile:
     """Describe an unsent file, with the --send option that fixes it. `template` is its path as the user wrote it."""
     problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
-    value = shlex.quote(typed.removeprefix("./"))
-    for_output = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
-    return MissingFile(path, problem, f"--send {value}", for_output, may_be_output=is_ignored)
+    value = shlex.quote(template.removeprefix("./"))
+    fetch_hint = f"; or --fetch {value} if it writes there" if is_ignored and os.path.isdir(path) else ""
+    return MissingFile(path, problem, f"--send {value}", fetch_hint, may_be_output=is_ignored)
 
 
 def _check_executable(program: str, task: TaskDraft) -> None:
@@ -362,15 +364,15 @@ def _check_executable(program: str, task: TaskDraft) -> None:
         raise click.UsageError(f"{program} is a file, not a program. To run it: chmod +x {name}; write ./{name}")
 
 
-def _check_sbatch_lines(task: TaskDraft, words: list[str], directory: str) -> None:
+def _check_sbatch_lines(task: TaskDraft, argv: list[str], directory: str) -> None:
     """Warn if the command references a Slurm job script. Any argument counts, because a wrapper may run the script."""
-    if any(os.path.basename(word) == "sbatch" for word in words):
+    if any(os.path.basename(argument) == "sbatch" for argument in argv):
         return
     start = os.path.join(directory, str(task.cwd or ""))
-    for word in _for_first_entry(task, words)[:SCRIPT_WORDS_MAX]:
-        script = word.rstrip(";&")
+    for argument in _expand_for_first_task(task, argv)[:SCRIPT_ARGUMENTS_MAX]:
+        script = argument.rstrip(";&")
         if _has_sbatch_lines(os.path.join(start, script)):
-            warn(clean(f"the #SBATCH lines of {script} have no effect: only sbatch reads them"))
+            warn(sanitize(f"the #SBATCH lines of {script} have no effect: only sbatch reads them"))
             return
 
 
@@ -384,7 +386,7 @@ def _has_sbatch_lines(path: str) -> bool:
     return False
 
 
-def _check_line_ends(program: str, arguments: list[str]) -> None:
+def _check_line_endings(program: str, arguments: list[str]) -> None:
     """Warn about a script whose lines end with CR LF."""
     is_shell = os.path.basename(program) in ("sh", "bash")
     script = program
@@ -416,7 +418,7 @@ def _may_run_as_submitter(session: Session) -> bool:
 
     This is determined by a dry run of a trivial task.
     """
-    plan = session.ask(endpoints.plan(endpoints.encode({"argv": ["true"]})))
+    plan = session.call(endpoints.plan(endpoints.encode({"argv": ["true"]})))
     nodes = (plan.get("explanation") or {}).get("nodes", ())
     return not nodes or any(node.get("runs_as_owner") is not False for node in nodes)
 
@@ -425,5 +427,5 @@ def _is_only_worker(session: Session) -> bool:
     """Whether this user's own daemon is the only worker. Then commands start in the current directory."""
     if session.transport.is_remote or os.stat(session.transport.path).st_uid != os.geteuid():
         return False
-    cluster = session.ask(endpoints.cluster())
+    cluster = session.call(endpoints.cluster())
     return bool(cluster["workers"] == 1 and "worker" in cluster["roles"])

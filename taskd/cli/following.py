@@ -11,31 +11,31 @@ from contextlib import suppress
 import click
 
 from taskd.cli.exit_codes import OUTPUT_MISSING
-from taskd.cli.output import clean, short, warn
+from taskd.cli.output import sanitize, short, warn
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.output_stream import follow_output, read_output
-from taskd.client.request import IDLE_MAX
-from taskd.client.wait_notes import BRIEF_REASONS, USUAL_STEPS, WaitNotes
+from taskd.client.request import IDLE_CONNECTIONS_MAX
+from taskd.client.wait_notes import BRIEF_REASONS, ROUTINE_STEPS, WaitNotes
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 from taskd.util.system.standard_streams import TerminalFilter, discard
 
-BOTH = ("stdout", "stderr")
-SILENCE_S = 1.0  # After this long without output, show why the task is waiting.
-ASK_AGAIN_S = 5.0
+BOTH_STREAMS = ("stdout", "stderr")
+IDLE_TIMEOUT_S = 1.0  # After this long without output, show why the task is waiting.
+POLL_INTERVAL_S = 5.0
 # Poll a few more times: the report that a worker is installing packages can lag the start by a second.
-SEEN_RUNNING_MAX = 3
+RUNNING_POLLS_MAX = 3
 
 
 raw_option = click.option("--raw", "is_raw", is_flag=True, help="Pass control characters on to the terminal.")
 
 
-def follow(
+def follow_task(
     session: Session,
     task_id: str,
     printer: Printer,
-    streams: Collection[str] = BOTH,
+    streams: Collection[str] = BOTH_STREAMS,
     attempt: int | None = None,
     *,
     is_quiet: bool = False,
@@ -46,19 +46,19 @@ def follow(
     Unless `is_quiet`, also print why the task is waiting and, with `returns_files`, the progress of its result upload.
     Raises ApiError, NoDaemon.
     """
-    waiting = _Waiting(session, task_id, returns_files)
+    wait_reporter = _WaitReporter(session, task_id, returns_files)
     last_attempts: dict[str, int] = {}  # by stream
-    for part in follow_output(session.transport, task_id, streams, attempt, silence_s=SILENCE_S):
-        if part is not None:
-            previous = last_attempts.get(part.stream, part.attempt)
-            if part.attempt != previous:
-                _report_attempt_change(task_id, part.stream, previous, part.attempt)
-            last_attempts[part.stream] = part.attempt
-            printer.report_missing(part.stream, part.missing)
-            printer.write(part.stream, part.data)
+    for chunk in follow_output(session.transport, task_id, streams, attempt, silence_s=IDLE_TIMEOUT_S):
+        if chunk is not None:
+            previous = last_attempts.get(chunk.stream, chunk.attempt)
+            if chunk.attempt != previous:
+                _report_attempt_change(task_id, chunk.stream, previous, chunk.attempt)
+            last_attempts[chunk.stream] = chunk.attempt
+            printer.report_missing(chunk.stream, chunk.missing)
+            printer.write(chunk.stream, chunk.data)
         elif not is_quiet:
-            waiting.report()
-    printer.end()
+            wait_reporter.report()
+    printer.finish()
 
 
 def _report_attempt_change(task_id: str, stream: str, previous: int, current: int) -> None:
@@ -69,7 +69,7 @@ def _report_attempt_change(task_id: str, stream: str, previous: int, current: in
     warn(f"{change}. To see only its output: taskd logs {short(task_id)}")
 
 
-class _Waiting:
+class _WaitReporter:
     """Prints why a task is waiting (once per reason) until it starts, and then the progress of its result upload."""
 
     def __init__(self, session: Session, task_id: str, returns_files: bool) -> None:
@@ -77,7 +77,7 @@ class _Waiting:
         self._returns_files = returns_files
         self._id = task_id
         self._next_poll_at = 0.0
-        self._seen_running = 0
+        self._running_polls = 0
         self._notes = WaitNotes(f"task {short(task_id)}")
 
     def report(self) -> None:
@@ -86,55 +86,59 @@ class _Waiting:
         Call this after each second without output. A started task is polled only if it returns files.
         """
         now = time.monotonic()
-        has_started = self._seen_running >= SEEN_RUNNING_MAX
+        has_started = self._running_polls >= RUNNING_POLLS_MAX
         if (has_started and not self._returns_files) or now < self._next_poll_at:
             return
         try:
-            why = self._session.ask(endpoints.explain(self._id))
+            explanation = self._session.call(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
             return  # The output stream reports persistent errors.
-        if has_started and why["reason"] not in ("Delivery", "MayStillRun"):
-            self._next_poll_at = now + ASK_AGAIN_S
+        if has_started and explanation["reason"] not in ("Delivery", "MayStillRun"):
+            self._next_poll_at = now + POLL_INTERVAL_S
             return
-        is_setup = why["reason"] == "Setup"
-        if why["state"] in ("running", "cancelling") and not is_setup:
-            self._seen_running += 1
-        if why["reason"] not in BRIEF_REASONS | USUAL_STEPS:  # Poll brief steps every second.
-            self._next_poll_at = now + ASK_AGAIN_S
-        if line := self._notes.line_for(why, now):
-            warn(clean(line))
+        is_setup = explanation["reason"] == "Setup"
+        if explanation["state"] in ("running", "cancelling") and not is_setup:
+            self._running_polls += 1
+        if explanation["reason"] not in BRIEF_REASONS | ROUTINE_STEPS:  # Poll brief steps every second.
+            self._next_poll_at = now + POLL_INTERVAL_S
+        if line := self._notes.line_for(explanation, now):
+            warn(sanitize(line))
 
 
 def print_output(
-    session: Session, task_id: str, printer: Printer, streams: Collection[str] = BOTH, attempt: int | None = None
+    session: Session,
+    task_id: str,
+    printer: Printer,
+    streams: Collection[str] = BOTH_STREAMS,
+    attempt: int | None = None,
 ) -> None:
     """Print the output so far."""
-    for part in read_output(session.transport, task_id, streams, attempt):
-        printer.report_missing(part.stream, part.missing)
-        printer.write(part.stream, part.data)
-    printer.end()
+    for chunk in read_output(session.transport, task_id, streams, attempt):
+        printer.report_missing(chunk.stream, chunk.missing)
+        printer.write(chunk.stream, chunk.data)
+    printer.finish()
 
 
-def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[str], attempt: int | None) -> bool:
+def save_output(session: Session, path_stems: Mapping[str, str], streams: Collection[str], attempt: int | None) -> bool:
     """Save the output so far to files such as out/17.stdout, concurrently, and return whether all are complete.
 
     `path_stems` maps each task ID to its path without the suffix, such as "out/17".
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    for directory in set(map(os.path.dirname, tasks.values())):
+    for directory in set(map(os.path.dirname, path_stems.values())):
         os.makedirs(directory or ".", exist_ok=True)
     incomplete: list[str] = []
 
     def save(task_id: str) -> None:
         """Write each of a task's streams to its file, and add any incomplete file to `incomplete`."""
         for name in streams:
-            path = f"{tasks[task_id]}.{name}"
+            path = f"{path_stems[task_id]}.{name}"
             if not _save_stream(session, task_id, name, attempt, path):
                 incomplete.append(path)
 
-    ids = list(tasks)
-    with ThreadPoolExecutor(IDLE_MAX) as pool:
+    ids = list(path_stems)
+    with ThreadPoolExecutor(IDLE_CONNECTIONS_MAX) as pool:
         for start in range(0, len(ids), 1000):  # Batch, because `map` creates all of its futures up front.
             list(pool.map(save, ids[start : start + 1000]))
     return not incomplete
@@ -148,10 +152,10 @@ def _save_stream(session: Session, task_id: str, stream: str, attempt: int | Non
     try:
         with open(temporary, "wb") as file:
             try:
-                for part in read_output(session.transport, task_id, [stream], attempt):
-                    file.write(part.data)
-                    if part.missing:
-                        problems.append(_missing_text(stream, part.missing))
+                for chunk in read_output(session.transport, task_id, [stream], attempt):
+                    file.write(chunk.data)
+                    if chunk.missing:
+                        problems.append(_missing_output_text(stream, chunk.missing))
             except ApiError as error:
                 problems.append(error.message)
         if problems and os.path.exists(path):
@@ -166,7 +170,7 @@ def _save_stream(session: Session, task_id: str, stream: str, attempt: int | Non
     return not problems
 
 
-def _missing_text(stream: str, count: int) -> str:
+def _missing_output_text(stream: str, count: int) -> str:
     return (
         f"{count:,} bytes of {stream} are missing, because the worker has not kept them. A worker deletes output when "
         "it is low on disk space, above output_bytes_max or output_stream_bytes_max, "
@@ -185,10 +189,10 @@ class Printer:
     has_written = False
     is_incomplete = False
 
-    def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
+    def __init__(self, *, is_raw: bool = False, is_stored: bool = True) -> None:
         """`is_stored` is whether `taskd logs` can print this output again, which is suggested if a write fails."""
-        self._advice = ". The task keeps running, and `taskd logs` has its output" if is_kept else ""
-        self._streams_in_mid_line: set[str] = set()  # streams whose last line is unterminated
+        self._advice = ". The task keeps running, and `taskd logs` has its output" if is_stored else ""
+        self._streams_mid_line: set[str] = set()  # streams whose last line is unterminated
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters: dict[str, TerminalFilter] = {}
         if not is_raw:
@@ -200,28 +204,28 @@ class Printer:
             return
         self.has_written = True
         if self.tag:
-            start = b"" if stream in self._streams_in_mid_line else self.tag
-            (self._streams_in_mid_line.discard if data.endswith(b"\n") else self._streams_in_mid_line.add)(stream)
+            start = b"" if stream in self._streams_mid_line else self.tag
+            (self._streams_mid_line.discard if data.endswith(b"\n") else self._streams_mid_line.add)(stream)
             data = start + data[:-1].replace(b"\n", b"\n" + self.tag) + data[-1:]
-        filter = self._filters.get(stream)
-        self._write_unfiltered(stream, data if filter is None else filter.feed(data))
+        terminal_filter = self._filters.get(stream)
+        self._write_unfiltered(stream, data if terminal_filter is None else terminal_filter.feed(data))
 
     def report_missing(self, stream: str, count: int) -> None:
         """Warn on stderr that `count` bytes of a stream are missing. No-op for 0."""
         if count:
             self.is_incomplete = True
-            warn(_missing_text(stream, count))
+            warn(_missing_output_text(stream, count))
 
-    def exit_code(self, of_task: int = 0) -> int:
+    def exit_code(self, task_exit_code: int = 0) -> int:
         """Return `task_exit_code`, or OUTPUT_MISSING if the task succeeded but some output was not printed."""
-        return of_task or (OUTPUT_MISSING if self.is_incomplete else 0)
+        return task_exit_code or (OUTPUT_MISSING if self.is_incomplete else 0)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Flush any buffered bytes, such as a trailing partial character."""
-        for stream, filter in self._filters.items():
-            self._write_unfiltered(stream, filter.end())
-        while self._streams_in_mid_line:
-            self._write_unfiltered(self._streams_in_mid_line.pop(), b"\n")
+        for stream, terminal_filter in self._filters.items():
+            self._write_unfiltered(stream, terminal_filter.finish())
+        while self._streams_mid_line:
+            self._write_unfiltered(self._streams_mid_line.pop(), b"\n")
 
     def _write_unfiltered(self, stream: str, data: bytes) -> None:
         """Write and flush bytes. After an error such as a full disk, warn once and discard the rest of the stream."""

@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 import click
 
 # Options from other systems that users try, and what to use instead.
-ELSEWHERE = {
-    "--array": "submit the tasks, then view their output:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
+FOREIGN_OPTION_ADVICE = {
+    "--array": "submit, then view the output:  taskd submit --array 1-300 --wait -- ./sim {} && taskd logs last",
     "--dependency": "specify the task to wait for:  --after ID, or --after any:ID even if it fails",
     "--jobs": "limit how many tasks run concurrently:  taskd submit --max-concurrent 8 --each-line FILE -- ./sim {}",
     "--ntasks": "for several CPUs:  --cpus 4; for several tasks:  taskd submit --array 1-4 -- ./sim {}",
@@ -21,12 +21,20 @@ ELSEWHERE = {
     "--time": "use --timeout with a unit:  --timeout 30m",  # A bare number means minutes in Slurm, but seconds here.
     "--cron": "add a schedule:  taskd schedule add nightly --cron '0 3 * * *' -- /srv/nightly.sh",
 }
-ELSEWHERE |= {
-    "--each": ELSEWHERE["--array"],
+FOREIGN_OPTION_ADVICE |= {
+    "--each": FOREIGN_OPTION_ADVICE["--array"],
     "--grid": "for all combinations:  taskd submit --each lr=0.1,0.01 --each seed=1-5 -- ./sim {lr} {seed}",
 }
-ELSEWHERE |= {"--each-line": ELSEWHERE["--array"], "--every": ELSEWHERE["--cron"], "-n": ELSEWHERE["--ntasks"]}
-ELSEWHERE |= {"--host": ELSEWHERE["--on"], "--nodelist": ELSEWHERE["--on"], "-t": ELSEWHERE["--time"]}
+FOREIGN_OPTION_ADVICE |= {
+    "--each-line": FOREIGN_OPTION_ADVICE["--array"],
+    "--every": FOREIGN_OPTION_ADVICE["--cron"],
+    "-n": FOREIGN_OPTION_ADVICE["--ntasks"],
+}
+FOREIGN_OPTION_ADVICE |= {
+    "--host": FOREIGN_OPTION_ADVICE["--on"],
+    "--nodelist": FOREIGN_OPTION_ADVICE["--on"],
+    "-t": FOREIGN_OPTION_ADVICE["--time"],
+}
 for _pair in (
     "-a --array",
     "-c --cpus",
@@ -43,7 +51,7 @@ for _pair in (
     "-j --max-concurrent",
     "-d --after",
 ):
-    ELSEWHERE[_pair.split()[0]] = f"write {_pair.split()[1]}"
+    FOREIGN_OPTION_ADVICE[_pair.split()[0]] = f"write {_pair.split()[1]}"
 
 SHOW_ALL = "taskd.help_all"
 
@@ -81,16 +89,18 @@ class GroupedCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse as Click does, with better errors for other systems' options and for stray arguments before `--`."""
-        typed = list(args)  # The parser empties `args`.
+        original_args = list(args)  # The parser empties `args`.
         try:
             rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            advice = next((text for name, text in ELSEWHERE.items() if name.startswith(error.option_name)), None)
+            advice = next(
+                (text for name, text in FOREIGN_OPTION_ADVICE.items() if name.startswith(error.option_name)), None
+            )
             if advice is None or not self._supports_advice(advice):
                 raise
             raise click.UsageError(f"`{ctx.command_path}` has no {error.option_name}; {advice}", ctx) from None
         command = list(ctx.params.get("command") or ())
-        _check_stray_words(ctx, typed[: len(typed) - len(command)], command)
+        _check_stray_arguments(ctx, original_args[: len(original_args) - len(command)], command)
         return rest
 
     def _supports_advice(self, text: str) -> bool:
@@ -98,8 +108,8 @@ class GroupedCommand(click.Command):
 
         Options in a complete example, which starts with `taskd`, do not count, because it may be a different command.
         """
-        named = re.findall(r"--[a-z-]+", text.partition("  taskd ")[0])
-        return all(any(name in param.opts for param in self.params) for name in named)
+        recommended = re.findall(r"--[a-z-]+", text.partition("  taskd ")[0])
+        return all(any(name in param.opts for param in self.params) for name in recommended)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the command's parameters, with --help-all inserted before --help."""
@@ -108,7 +118,7 @@ class GroupedCommand(click.Command):
             is_flag=True,
             is_eager=True,
             expose_value=False,
-            callback=print_whole_help,
+            callback=print_full_help,
             help="Show all options.",
         )
         *params, show_help = super().get_params(ctx)
@@ -121,8 +131,12 @@ class GroupedCommand(click.Command):
             for param in self.get_params(ctx)
             if isinstance(param, click.Option)
         }
-        helps = ("help_all", "help")
-        groups = {**self.GROUPS, "Help": helps} if ctx.meta.get(SHOW_ALL) else {"Options": (*self.COMMON, *helps)}
+        help_options = ("help_all", "help")
+        groups = (
+            {**self.GROUPS, "Help": help_options}
+            if ctx.meta.get(SHOW_ALL)
+            else {"Options": (*self.COMMON, *help_options)}
+        )
         for heading, names in groups.items():
             shown: list[click.Option] = [
                 option for option in options.values() if isinstance(option, TaskOption) and option.group == heading
@@ -133,7 +147,7 @@ class GroupedCommand(click.Command):
                     formatter.write_dl([record for record in records if record is not None], col_max=24)
 
 
-def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+def print_full_help(ctx: click.Context, param: click.Parameter, value: Any) -> None:
     """Callback for --help-all."""
     if value:
         ctx.meta[SHOW_ALL] = True
@@ -141,19 +155,19 @@ def print_whole_help(ctx: click.Context, param: click.Parameter, value: Any) -> 
         ctx.exit()
 
 
-def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]) -> None:
+def _check_stray_arguments(ctx: click.Context, option_args: list[str], command: list[str]) -> None:
     """Reject an extra option value that would be mistaken for the program, like `b` in `--fetch a b -- sim`.
 
     `option_args` holds the arguments that were parsed as options, and `command` the rest. A command that starts with a
     real program may contain `--`, as in `git log -- file`.
     """
-    options = [word.partition("=")[0] for word in before if word.startswith("-")]
-    if not options or "--" in before or "--" not in command:
+    options = [argument.partition("=")[0] for argument in option_args if argument.startswith("-")]
+    if not options or "--" in option_args or "--" not in command:
         return
     import shutil
 
-    word = command[0]
-    if shutil.which(word) and ("/" in word or not os.path.lexists(word)):
+    argument = command[0]
+    if shutil.which(argument) and ("/" in argument or not os.path.lexists(argument)):
         return
     option = options[-1]
     param = next((param for param in ctx.command.params if option in param.opts), None)
@@ -162,4 +176,4 @@ def _check_stray_words(ctx: click.Context, before: list[str], command: list[str]
         advice = "separate the values of --each with commas"
     elif param is not None and param.multiple:
         advice += ", so repeat it for each" + (", or put a pattern in quotes" if option == "--fetch" else "")
-    raise click.UsageError(f"{word!r} follows an option: {advice}. If it is the program, write -- before it", ctx)
+    raise click.UsageError(f"{argument!r} follows an option: {advice}. If it is the program, write -- before it", ctx)

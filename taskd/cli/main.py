@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 import click
 
-from taskd.cli.grouped_help import SHOW_ALL, print_whole_help
+from taskd.cli.grouped_help import SHOW_ALL, print_full_help
 from taskd.errors import NO_DAEMON_EXIT_CODE, NoDaemon, TaskdError
 from taskd.util.system.standard_streams import discard, prepare_standard_streams
 from taskd.version import VERSION
 
-WRONG_CALL = 2
+USAGE_ERROR = 2
 INTERRUPTED = 130  # 128 + SIGINT, as in shells
 BROKEN_PIPE = 141  # 128 + SIGPIPE
 DEBUG_VARIABLE = "TASKD_DEBUG"
@@ -78,15 +78,15 @@ SECTIONS: dict[str, dict[str, LazyCommand]] = {
     },
 }
 # `taskd --help` lists only these commands. `taskd --help-all` lists the others too.
-DAILY = (
+COMMON_COMMANDS = (
     *("run", "submit", "exec", "cancel", "retry", "fetch"),
     *("status", "dashboard", "list", "results", "logs", "explain"),
     *("start", "reload", "node", "service", "key", "install", "uninstall", "doctor"),
 )
 # In these commands, a silently dropped option value would select or submit the wrong tasks.
-ABOUT_TASKS = ("run", "submit", "cancel", "retry", "wait", "list")
+TASK_COMMANDS = ("run", "submit", "cancel", "retry", "wait", "list")
 # Run by programs, not by people.
-HIDDEN = {"supervisor": LazyCommand("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
+HIDDEN_COMMANDS = {"supervisor": LazyCommand("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 # These commands need a daemon, its files or systemd on this machine.
 LINUX_ONLY = (
     "start",
@@ -115,7 +115,7 @@ ALIASES = {
     "kill": "cancel",
 }
 # Commands from other programs, and their taskd equivalents.
-INSTEAD = {
+FOREIGN_COMMANDS = {
     "cron": "schedule",
     "crontab": "schedule",
     "why": "explain",
@@ -125,14 +125,16 @@ INSTEAD = {
     "edit": "add",
     "create": "add",
 }
-_STOP = "press Ctrl-C where `taskd start` runs; the system service: sudo systemctl stop taskd@worker taskd@scheduler"
-_RESTART = (
+_STOP_ADVICE = (
+    "press Ctrl-C where `taskd start` runs; the system service: sudo systemctl stop taskd@worker taskd@scheduler"
+)
+_RESTART_ADVICE = (
     "press Ctrl-C where `taskd start` runs, and start it again; the system service: sudo systemctl restart 'taskd@*'"
 )
 # Commands that users guess, and what to do instead.
 ADVICE = {
-    "taskd stop": _STOP,
-    "taskd restart": _RESTART,
+    "taskd stop": _STOP_ADVICE,
+    "taskd restart": _RESTART_ADVICE,
     "taskd report": "`taskd results ID` shows the results of a sweep, and `taskd usage` who has used how much",
     "taskd shell": "for a shell on a worker: taskd run -t -- bash. For a shell in a running task: taskd exec ID",
     "taskd add": "to add machines: taskd node add HOST",
@@ -144,28 +146,28 @@ ADVICE = {
 # Below this similarity, a command is a different word and not a typo: "usage" and "pause" score 0.6.
 SIMILARITY_MIN = 0.75
 # The subcommand that runs if one of these groups is called without a subcommand.
-ALONE = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
+DEFAULT_SUBCOMMANDS = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
 COMMANDS = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 
 
-class ReaderGone(Exception):
+class StdoutClosed(Exception):
     """The program reading our output closed the pipe."""
 
 
-class Commands(click.Group):
+class LazyCommandGroup(click.Group):
     """The top-level command group. Imports each command on first use."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            raise ReaderGone() from None  # Otherwise Click exits with its own exit code.
+            raise StdoutClosed() from None  # Otherwise Click exits with its own exit code.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        lazy = COMMANDS.get(cmd_name) or HIDDEN.get(cmd_name)
+        lazy = COMMANDS.get(cmd_name) or HIDDEN_COMMANDS.get(cmd_name)
         if lazy is None:
             return None
         command: click.Command = getattr(import_module(f"taskd.cli.commands.{lazy.module}"), lazy.attribute)
@@ -180,22 +182,22 @@ class Commands(click.Group):
         """
         if args and args[0] in ALIASES:
             args = [ALIASES[args[0]], *args[1:]]
-        if len(args) == 1 and args[0] in ALONE:
-            args = [args[0], ALONE[args[0]]]
-        _check_command_name(ctx, "taskd", args, (*COMMANDS, *HIDDEN))
+        if len(args) == 1 and args[0] in DEFAULT_SUBCOMMANDS:
+            args = [args[0], DEFAULT_SUBCOMMANDS[args[0]]]
+        _check_command_name(ctx, "taskd", args, (*COMMANDS, *HIDDEN_COMMANDS))
         if sys.platform != "linux" and not ctx.resilient_parsing:
             _reject_linux_only(args)
         name, command, rest = super().resolve_command(ctx, args)
         if isinstance(command, click.Group):
             _check_command_name(ctx, f"taskd {name}", rest, command.commands)
-        elif command is not None and name in ABOUT_TASKS and not ctx.resilient_parsing:
-            _check_repeated(click.Context(command, ctx, name, **command.context_settings), rest)
+        elif command is not None and name in TASK_COMMANDS and not ctx.resilient_parsing:
+            _check_repeated_options(click.Context(command, ctx, name, **command.context_settings), rest)
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         shows_all = ctx.meta.get(SHOW_ALL, False)
         for heading, section in SECTIONS.items():
-            rows = [(name, lazy.help) for name, lazy in section.items() if shows_all or name in DAILY]
+            rows = [(name, lazy.help) for name, lazy in section.items() if shows_all or name in COMMON_COMMANDS]
             with formatter.section(heading):
                 formatter.write_dl(rows, col_max=12)
         if not shows_all:
@@ -205,8 +207,8 @@ class Commands(click.Group):
 
 def _reject_linux_only(args: list[str]) -> None:
     for command in LINUX_ONLY:
-        words = command.split()
-        if args[: len(words)] == words:
+        command_args = command.split()
+        if args[: len(command_args)] == command_args:
             raise TaskdError(f"`taskd {command}` runs on Linux only: run it on a machine in the cluster")
 
 
@@ -214,43 +216,43 @@ def _check_command_name(ctx: click.Context, path: str, args: list[str], commands
     """Raise UsageError if the first argument is not one of `commands`."""
     if not args:
         return
-    word = args[0]
-    if word not in commands and not word.startswith("-"):
-        raise click.UsageError(f"there is no command {word!r}; {_hint(path, word, commands)}", ctx)
+    name = args[0]
+    if name not in commands and not name.startswith("-"):
+        raise click.UsageError(f"there is no command {name!r}; {_unknown_command_hint(path, name, commands)}", ctx)
 
 
-def _check_repeated(ctx: click.Context, args: list[str]) -> None:
+def _check_repeated_options(ctx: click.Context, args: list[str]) -> None:
     """Raise UsageError if a single-value option is given twice. Click would silently drop the first value."""
     try:
-        _, _, given = ctx.command.make_parser(ctx).parse_args(list(args))
+        _, _, parsed_options = ctx.command.make_parser(ctx).parse_args(list(args))
     except click.UsageError:
         return  # The command reports that itself.
-    for option in given:
+    for option in parsed_options:
         if not isinstance(option, click.Option):
             continue
         may_repeat = option.multiple or option.is_flag
-        if given.count(option) > 1 and not may_repeat:
+        if parsed_options.count(option) > 1 and not may_repeat:
             raise click.UsageError(f"{max(option.opts, key=len)} takes one value: pass it only once", ctx)
 
 
-def _hint(path: str, word: str, commands: Collection[str]) -> str:
+def _unknown_command_hint(path: str, name: str, commands: Collection[str]) -> str:
     """Suggest what to run instead of an unknown command."""
     from difflib import get_close_matches
 
-    if advice := ADVICE.get(f"{path} {word}"):
+    if advice := ADVICE.get(f"{path} {name}"):
         return advice
-    if word in ("sbatch", "squeue", "scancel", "sacct", "srun", "sinfo"):
-        return f"to get {word} itself: taskd slurm install ~/taskd-slurm"
-    if INSTEAD.get(word, "") in commands:
-        return f"did you mean `{path} {INSTEAD[word]}`?"
-    if close := get_close_matches(word, commands, 1, SIMILARITY_MIN):
-        return f"did you mean `{path} {close[0]}`?"
+    if name in ("sbatch", "squeue", "scancel", "sacct", "srun", "sinfo"):
+        return f"to get {name} itself: taskd slurm install ~/taskd-slurm"
+    if FOREIGN_COMMANDS.get(name, "") in commands:
+        return f"did you mean `{path} {FOREIGN_COMMANDS[name]}`?"
+    if matches := get_close_matches(name, commands, 1, SIMILARITY_MIN):
+        return f"did you mean `{path} {matches[0]}`?"
     option = "--help-all" if path == "taskd" else "--help"
     return f"`{path} {option}` lists all commands"
 
 
 @click.command(
-    cls=Commands,
+    cls=LazyCommandGroup,
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="""\b
@@ -260,7 +262,7 @@ Exit codes: 2 for a usage error, 3 if no daemon responds, 1 for other errors.
 )
 @click.version_option(VERSION, message="taskd %(version)s")
 @click.option(
-    "--help-all", is_flag=True, is_eager=True, expose_value=False, callback=print_whole_help, help="Show all commands."
+    "--help-all", is_flag=True, is_eager=True, expose_value=False, callback=print_full_help, help="Show all commands."
 )
 @click.pass_context
 def cli(ctx: click.Context) -> None:
@@ -280,7 +282,7 @@ def run(args: list[str]) -> int:
     except click.ClickException as error:
         error.show()
         return error.exit_code
-    except (ReaderGone, BrokenPipeError):
+    except (StdoutClosed, BrokenPipeError):
         discard(sys.stdout)
         return BROKEN_PIPE
     except Exception as error:
@@ -294,22 +296,22 @@ def _print_error(error: Exception) -> int:
     """Print an error and return the exit code."""
     if isinstance(error, TaskdError):
         # These messages already mention the setting or the missing file.
-        is_named = not error.field or error.status in (404, 409, 500)
-        where = "" if is_named else f"{error.field}: "
-        click.echo(f"taskd: {where}{error.message}", err=True)
+        is_field_named = not error.field or error.status in (404, 409, 500)
+        field_prefix = "" if is_field_named else f"{error.field}: "
+        click.echo(f"taskd: {field_prefix}{error.message}", err=True)
         if isinstance(error, NoDaemon):
             return NO_DAEMON_EXIT_CODE
-        return WRONG_CALL if error.status == 400 else 1
+        return USAGE_ERROR if error.status == 400 else 1
     if isinstance(error, OSError):
-        about = f"{error.filename}: " if error.filename else ""
-        click.echo(f"taskd: {about}{error.strerror or error}", err=True)
+        file_prefix = f"{error.filename}: " if error.filename else ""
+        click.echo(f"taskd: {file_prefix}{error.strerror or error}", err=True)
         return 1
     if isinstance(error, UnicodeEncodeError):  # Arguments and variables are bytes, and requests are UTF-8.
-        before = error.object[max(0, error.start - 40) : error.end]
+        context = error.object[max(0, error.start - 40) : error.end]
         # Drop the JSON that precedes the invalid text.
-        text = before.rpartition('"')[2].encode("utf-8", "surrogateescape")
+        text = context.rpartition('"')[2].encode("utf-8", "surrogateescape")
         click.echo(f"taskd: this is not UTF-8 text: {text.decode('utf-8', 'backslashreplace')}", err=True)
-        return WRONG_CALL
+        return USAGE_ERROR
     click.echo(
         f"taskd: this is a bug in taskd: {type(error).__name__}: {error}\n"
         f"Set {DEBUG_VARIABLE}=1 for a traceback, and please report it.",

@@ -21,7 +21,7 @@ GAP_CHARS = 2  # Spaces between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # The minimum width of a table's flexible column. Anything narrower would be useless.
 WRAPPED_CHARS_MIN = 24
 NARROW_CHARS = 12  # No column is truncated below this, so IDs, states and times stay intact.
-LINES_AT_ONCE = 1000
+LINES_PER_BATCH = 1000
 BAR_CHARS = 20
 
 
@@ -42,7 +42,7 @@ def print_json(document: object) -> None:
     click.echo(json_text(document, indent=2 if sys.stdout.isatty() else None))
 
 
-def print_lines(documents: Iterable[object]) -> None:
+def print_json_lines(documents: Iterable[object]) -> None:
     """Print each JSON document on its own line."""
     for document in documents:
         click.echo(json_text(document))
@@ -50,15 +50,15 @@ def print_lines(documents: Iterable[object]) -> None:
 
 def json_text(document: object, indent: int | None = None) -> str:
     """Serialize a document as JSON, also escaping the control characters that JSON allows."""
-    text = json.dumps(document, ensure_ascii=False, indent=indent, default=_fields_of)
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    text = json.dumps(document, ensure_ascii=False, indent=indent, default=_to_json_object)
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def _fields_of(answer: Any) -> Json:
+def _to_json_object(response: Any) -> Json:
     """Convert a `taskd.schema` instance to a JSON object."""
     import msgspec
 
-    fields: Json = msgspec.to_builtins(answer)
+    fields: Json = msgspec.to_builtins(response)
     return fields
 
 
@@ -73,7 +73,7 @@ def warn(text: str) -> None:
     click.echo(f"taskd: {text}", err=True)
 
 
-def clean(text: str, allowed: str = "") -> str:
+def sanitize(text: str, allowed: str = "") -> str:
     """Escape the control characters in untrusted text, except those in `allowed`, for use in one line or cell.
 
     The output streams already filter sequences that could harm a terminal (streams.py). This also escapes colors and
@@ -81,13 +81,13 @@ def clean(text: str, allowed: str = "") -> str:
     """
     if text.isprintable():
         return text
-    shown = []
+    pieces = []
     for char in text:
         if char.isprintable() or char in allowed:
-            shown.append(char)
+            pieces.append(char)
         else:
-            shown.append(char.encode("unicode_escape").decode())
-    return "".join(shown)
+            pieces.append(char.encode("unicode_escape").decode())
+    return "".join(pieces)
 
 
 def state_text(state: str) -> str:
@@ -98,7 +98,7 @@ def state_text(state: str) -> str:
 short = short_id
 
 
-def name_of(task: TaskView) -> str:
+def short_reference(task: TaskView) -> str:
     """Return a short task reference that all commands accept."""
     if task.array and task.retried_as:
         return task.id  # SWEEP.INDEX would resolve to this array task's retry.
@@ -131,8 +131,8 @@ def instant_text(seconds: float | None, now_utc: float | None = None) -> str:
         return "-"
     from taskd.util.formats.values import format_instant
 
-    away_s = (time.time() if now_utc is None else now_utc) - seconds
-    relative = f"{duration_text(away_s)} ago" if away_s >= 0 else f"in {duration_text(-away_s)}"
+    age_s = (time.time() if now_utc is None else now_utc) - seconds
+    relative = f"{duration_text(age_s)} ago" if age_s >= 0 else f"in {duration_text(-age_s)}"
     return f"{format_instant(seconds, None)} ({relative})"
 
 
@@ -151,9 +151,9 @@ def pairs_text(pairs: dict[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in pairs.items())
 
 
-def plural(count: int, what: str) -> str:
+def plural(count: int, noun: str) -> str:
     """Format a count with its noun: "1 task", "2 tasks"."""
-    return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def print_fields(fields: Iterable[tuple[str, str]], indent: str = "") -> None:
@@ -161,14 +161,18 @@ def print_fields(fields: Iterable[tuple[str, str]], indent: str = "") -> None:
     shown = [(name, value) for name, value in fields if value and value != "-"]
     width = max((len(name) for name, _ in shown), default=0) + 2
     for name, value in shown:
-        below = indent + " " * width
+        continuation_indent = indent + " " * width
         first, *rest = value.splitlines() or [""]
-        click.echo(f"{indent}{click.style(f'{name:<{width}}', dim=True)}{wrapped(first, below)}")
+        click.echo(
+            f"{indent}{click.style(f'{name:<{width}}', dim=True)}{wrap_for_terminal(first, continuation_indent)}"
+        )
         for line in rest:
-            click.echo(below + (line if line.startswith(" ") else wrapped(line, below)))
+            click.echo(
+                continuation_indent + (line if line.startswith(" ") else wrap_for_terminal(line, continuation_indent))
+            )
 
 
-def wrapped(text: str, indent: str) -> str:
+def wrap_for_terminal(text: str, indent: str) -> str:
     """Wrap text for a narrow terminal. The text starts after `indent`, and further lines have the same indent."""
     if not sys.stdout.isatty():
         return text
@@ -197,15 +201,15 @@ def print_table(
     If the terminal is too narrow, the `flexible` columns are truncated and the last column is wrapped. If that is not
     enough, the `optional` columns are omitted, in order.
     """
-    lines, left_out = table_lines(columns, rows, flexible=flexible, optional=optional)
+    lines, omitted = table_lines(columns, rows, flexible=flexible, optional=optional)
     print_text_lines(lines)
-    return left_out
+    return omitted
 
 
 def print_text_lines(lines: Sequence[str]) -> None:
     """Print lines in batches, because click flushes after each call."""
-    for start in range(0, len(lines), LINES_AT_ONCE):
-        click.echo("\n".join(lines[start : start + LINES_AT_ONCE]))
+    for start in range(0, len(lines), LINES_PER_BATCH):
+        click.echo("\n".join(lines[start : start + LINES_PER_BATCH]))
 
 
 def table_lines(
@@ -213,14 +217,14 @@ def table_lines(
 ) -> tuple[list[str], list[str]]:
     """Return the lines that `print_table` prints, and the columns that it omits."""
     table = [columns, *rows]
-    widths = {index: max(cells(_without_colours(row[index])) for row in table) for index in range(len(columns))}
+    widths = {index: max(display_width(_strip_colors(row[index])) for row in table) for index in range(len(columns))}
     shown = widths
     if sys.stdout.isatty():
         widths = _without_empty_columns(widths, table[1:])
         indexes = {column: index for index, column in enumerate(columns)}
         flexible_indexes = {indexes[column] for column in flexible or ()}
         optional_indexes = [indexes[column] for column in optional if column in indexes]
-        shown = _fitted(widths, flexible_indexes, optional_indexes)
+        shown = _fit_to_terminal(widths, flexible_indexes, optional_indexes)
     lines = [click.style(_table_line(columns, shown), dim=True), *(_table_line(row, shown) for row in table[1:])]
     return lines, [columns[index] for index in widths if index not in shown]
 
@@ -234,7 +238,7 @@ def _without_empty_columns(widths: dict[int, int], rows: Sequence[Sequence[str]]
     return filled or widths
 
 
-def cells(text: str) -> int:
+def display_width(text: str) -> int:
     """Return the width of text in terminal columns. CJK characters and emoji take two columns each."""
     if text.isascii():
         return len(text)
@@ -243,16 +247,16 @@ def cells(text: str) -> int:
     return cell_len(text)
 
 
-def cut(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Shorten uncolored text to at most `width` terminal columns, with an ellipsis at the end."""
-    if cells(text) <= width:
+    if display_width(text) <= width:
         return text
     from rich.cells import set_cell_size
 
     return set_cell_size(text, width - 1) + "…" if width > 0 else ""
 
 
-def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
+def _fit_to_terminal(widths: dict[int, int], flexible: set[int], optional: list[int]) -> dict[int, int]:
     """Fit a table to the terminal, and return the width of each visible column by column index.
 
     The flexible columns and the last column start at their minimum width. While the table is too wide, optional columns
@@ -260,7 +264,7 @@ def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> 
     """
     import shutil
 
-    def free(widths: dict[int, int]) -> int:
+    def unused_chars(widths: dict[int, int]) -> int:
         """Return the terminal width that these columns leave unused; negative if they do not fit."""
         return terminal_chars - sum(widths.values()) - GAP_CHARS * (len(widths) - 1)
 
@@ -269,18 +273,18 @@ def _fitted(widths: dict[int, int], flexible: set[int], optional: list[int]) -> 
     last = max(widths)
     fitted[last] = min(widths[last], WRAPPED_CHARS_MIN)
     for index in optional:
-        if free(fitted) < 0:
+        if unused_chars(fitted) < 0:
             fitted.pop(index, None)
-    while free(fitted) < 0:
+    while unused_chars(fitted) < 0:
         widest = max(fitted, key=lambda index: fitted[index])
         if fitted[widest] <= NARROW_CHARS:
             break
         fitted[widest] -= 1
-    while free(fitted) > 0:
+    while unused_chars(fitted) > 0:
         too_narrow = [index for index in reversed(fitted) if fitted[index] < widths[index]]
         if not too_narrow:
             break
-        for index in too_narrow[: free(fitted)]:
+        for index in too_narrow[: unused_chars(fitted)]:
             fitted[index] += 1
     return fitted
 
@@ -291,27 +295,27 @@ def _table_line(row: Sequence[str], widths: dict[int, int]) -> str:
     indent = 0
     for index, width in widths.items():
         text = row[index]
-        plain = _without_colours(text)
-        if cells(plain) > width and index == len(row) - 1:
+        plain = _strip_colors(text)
+        if display_width(plain) > width and index == len(row) - 1:
             import textwrap
 
-            chars = max(1, width * len(plain) // cells(plain))
+            chars = max(1, width * len(plain) // display_width(plain))
             return line + ("\n" + " " * indent).join(textwrap.wrap(plain, chars, break_on_hyphens=False))
-        if cells(plain) > width:
-            line += _without_middle(plain, width)
+        if display_width(plain) > width:
+            line += _truncate_middle(plain, width)
         else:
-            padding = " " * (width - cells(plain))
+            padding = " " * (width - display_width(plain))
             line += text + padding
         line += " " * GAP_CHARS
         indent += width + GAP_CHARS
     return line.rstrip()
 
 
-def _without_middle(text: str, width: int) -> str:
+def _truncate_middle(text: str, width: int) -> str:
     """Shorten text to `width` with an ellipsis in the middle, because names often differ only at their end."""
     end = text[len(text) - width // 3 :]
-    return cut(text, width - cells(end)) + end
+    return truncate(text, width - display_width(end)) + end
 
 
-def _without_colours(text: str) -> str:
+def _strip_colors(text: str) -> str:
     return click.unstyle(text) if "\x1b" in text else text

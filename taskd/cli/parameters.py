@@ -14,41 +14,41 @@ from typing import Any, NamedTuple
 import click
 
 
-class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic for the type checker, in newer versions only
+class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic for the type checker, in newer versions only
     """An option type that parses its text with a function, which raises ValueError for invalid input."""
 
-    def __init__(self, name: str, read: Callable[[str], Any]) -> None:
+    def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name = name  # shown in the help
-        self._read = read
+        self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not isinstance(value, str):
             return value
         try:
-            return self._read(value)
+            return self._parse(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
 
-def _duration(text: str) -> float:
-    from taskd.util.formats.values import duration_s
+def _parse_duration(text: str) -> float:
+    from taskd.util.formats.values import parse_duration_s
 
-    return duration_s(text)
-
-
-def _size(text: str) -> int:
-    from taskd.util.formats.sizes import size_bytes
-
-    return size_bytes(text)
+    return parse_duration_s(text)
 
 
-def _instant(text: str) -> float:
-    from taskd.util.formats.values import instant_utc
+def _parse_size(text: str) -> int:
+    from taskd.util.formats.sizes import parse_size_bytes
 
-    return instant_utc(text, time.time(), None)
+    return parse_size_bytes(text)
 
 
-def _quantity(text: str) -> float:
+def _parse_instant(text: str) -> float:
+    from taskd.util.formats.values import parse_time_utc
+
+    return parse_time_utc(text, time.time(), None)
+
+
+def _parse_quantity(text: str) -> float:
     try:
         number = float(text)
     except ValueError:
@@ -58,36 +58,36 @@ def _quantity(text: str) -> float:
     return number
 
 
-def _count(least: int, most: int, text: str) -> int:
-    if not (text.isdecimal() and least <= int(text) <= most):
-        raise ValueError(f"{text!r} is not an integer from {least} to {most}")
+def _parse_count(minimum: int, maximum: int, text: str) -> int:
+    if not (text.isdecimal() and minimum <= int(text) <= maximum):
+        raise ValueError(f"{text!r} is not an integer from {minimum} to {maximum}")
     return int(text)
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_pair(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise ValueError(f"{text!r} is not of the form key=value")
     return key, value
 
 
-def _amount(text: str) -> tuple[str, float]:
-    key, value = _pair(text)
-    return key, _quantity(value)
+def _parse_amount(text: str) -> tuple[str, float]:
+    key, value = _parse_pair(text)
+    return key, _parse_quantity(value)
 
 
-def _variable(text: str) -> tuple[str, str]:
+def _parse_variable(text: str) -> tuple[str, str]:
     """Parse KEY=VALUE of --env. KEY alone takes its value from the caller's environment."""
     if "=" in text:
-        return _pair(text)
+        return _parse_pair(text)
     if text not in os.environ:
         raise ValueError(f"there is no variable {text} to copy; write {text}=VALUE")
     return text, os.environ[text]
 
 
-def _secret(text: str) -> tuple[str, str]:
+def _parse_secret(text: str) -> tuple[str, str]:
     """Parse VARIABLE=NAME of --secret. NAME alone puts the secret into a variable of the same name."""
-    return _pair(text) if "=" in text else (text, text)
+    return _parse_pair(text) if "=" in text else (text, text)
 
 
 class JsonDocument(NamedTuple):
@@ -97,7 +97,7 @@ class JsonDocument(NamedTuple):
     is_from_stdin: bool
 
 
-def _document(text: str) -> JsonDocument:
+def _parse_document(text: str) -> JsonDocument:
     """Parse JSON that is given directly, as @FILE, or as - for standard input."""
     is_from_stdin = text == "-"
     if is_from_stdin:
@@ -114,15 +114,15 @@ def _document(text: str) -> JsonDocument:
         raise ValueError(f"it is not JSON: {error}") from None
 
 
-def _backoff(text: str) -> dict[str, float]:
+def _parse_backoff(text: str) -> dict[str, float]:
     """Parse --backoff: the first delay, such as 5s, or parts such as initial=1s,factor=2,max=5m,jitter=0.1."""
     if "=" not in text:
-        return {"initial": _duration(text)}
+        return {"initial": _parse_duration(text)}
     parts: dict[str, float] = {}
     for part in text.split(","):
         name, _, value = part.strip().partition("=")
         if name in ("initial", "max"):
-            parts[name] = _duration(value)
+            parts[name] = _parse_duration(value)
         elif name in ("factor", "jitter"):
             parts[name] = float(value)
         else:
@@ -130,24 +130,25 @@ def _backoff(text: str) -> dict[str, float]:
     return parts
 
 
-DURATION = Parsed("duration", _duration)  # seconds, or text such as 1h30m
-SIZE = Parsed("size", _size)  # bytes, or text such as 2GiB
-INSTANT = Parsed("time", _instant)  # ISO 8601, "tomorrow 09:00", "+1h"; without a time zone it is local time
-QUANTITY = Parsed("number", _quantity)
-PAIR = Parsed("key=value", _pair)
-AMOUNT = Parsed("key=number", _amount)
-VARIABLE = Parsed("key[=value]", _variable)  # KEY alone copies the caller's variable
-SECRET = Parsed("[variable=]name", _secret)
-DOCUMENT = Parsed("json", _document)  # JSON, @FILE, or - for standard input
-BACKOFF = Parsed("backoff", _backoff)  # the first delay, or parts such as initial=1s,factor=2,max=5m,jitter=0.1
+DURATION = ParsedType("duration", _parse_duration)  # seconds, or text such as 1h30m
+SIZE = ParsedType("size", _parse_size)  # bytes, or text such as 2GiB
+INSTANT = ParsedType("time", _parse_instant)  # ISO 8601, "tomorrow 09:00", "+1h"; without a time zone it is local time
+QUANTITY = ParsedType("number", _parse_quantity)
+PAIR = ParsedType("key=value", _parse_pair)
+AMOUNT = ParsedType("key=number", _parse_amount)
+VARIABLE = ParsedType("key[=value]", _parse_variable)  # KEY alone copies the caller's variable
+SECRET = ParsedType("[variable=]name", _parse_secret)
+DOCUMENT = ParsedType("json", _parse_document)  # JSON, @FILE, or - for standard input
+# The first delay, or parts such as initial=1s,factor=2,max=5m,jitter=0.1.
+BACKOFF = ParsedType("backoff", _parse_backoff)
 
 
-def count(most: int, least: int = 0) -> Parsed:
+def integer_type(maximum: int, minimum: int = 0) -> ParsedType:
     """Return an integer option type. Unlike click.IntRange, it does not show its range in the help."""
-    return Parsed("number", partial(_count, least, most))
+    return ParsedType("number", partial(_parse_count, minimum, maximum))
 
 
-def without_conflicts(
+def reject_conflicting_pairs(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
     """Reject a key that has two different values. Callback for repeatable KEY=VALUE options."""

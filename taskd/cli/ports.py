@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.cli.output import clean, warn
+from taskd.cli.output import sanitize, warn
 from taskd.cli.session import Session
 from taskd.client.interactive.port import PortForwarder
 
@@ -13,17 +13,17 @@ def forward_port(session: Session, task_id: str, port: int = 0, *, has_terminal:
     `port` is the port on that machine. 0 means the port that was assigned to the task for `taskd run --port`.
     """
 
-    def say(text: str) -> None:
-        warn(clean(text) + ("\r" if has_terminal else ""))  # A raw terminal needs CRLF.
+    def report(text: str) -> None:
+        warn(sanitize(text) + ("\r" if has_terminal else ""))  # A raw terminal needs CRLF.
 
     def on_listening(local_port: int, worker: str) -> None:
         address = f"http://127.0.0.1:{local_port}/"
         if port:
-            shared = "Its tasks share their ports, so another task's server may respond"
-            say(f"{address} forwards to port {port} of the machine {worker}. {shared}")
+            caveat = "Its tasks share their ports, so another task's server may respond"
+            report(f"{address} forwards to port {port} of the machine {worker}. {caveat}")
         else:
-            say(f"{address} forwards to the port of the task on {worker}")
+            report(f"{address} forwards to the port of the task on {worker}")
 
-    forwarder = PortForwarder(session.transport, task_id, on_listening, say, port)
+    forwarder = PortForwarder(session.transport, task_id, on_listening, report, port)
     forwarder.start()
     return forwarder

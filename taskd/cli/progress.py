@@ -12,20 +12,20 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import bar_text, clean, short, warn
-from taskd.cli.session import as_answer
+from taskd.cli.output import bar_text, sanitize, short, warn
+from taskd.cli.session import parse_response
 from taskd.client.arrays import is_array
 from taskd.schema.tasks import ProgressView, TaskView
 
-ENDED = ("succeeded", "failed", "cancelled")
-LINE_S = 10.0  # The time between two progress lines in a file or pipe.
+FINISHED_KEYS = ("succeeded", "failed", "cancelled")
+LINE_INTERVAL_S = 10.0  # The time between two progress lines in a file or pipe.
 REDRAW_S = 0.1  # The time between two redraws in a terminal.
 
 
 def count_text(count: Mapping[str, int]) -> str:
     """Format an array's progress: "300 of 400  297 succeeded  3 failed  50 running"."""
-    states = [f"{count[word]:,} {word}" for word in (*ENDED, "running") if count[word]]
-    return "  ".join([f"{_ended(count):,} of {count['total']:,}", *states])
+    states = [f"{count[state]:,} {state}" for state in (*FINISHED_KEYS, "running") if count[state]]
+    return "  ".join([f"{_finished_count(count):,} of {count['total']:,}", *states])
 
 
 def progress_text(task: TaskView) -> str:
@@ -39,7 +39,7 @@ def _attempt_text(progress: ProgressView) -> str:
     """Format a running task's progress: its percentage, its text, and how long it has been stalled."""
     done = "" if progress.fraction is None else f"{progress.fraction:.0%} "
     idle = f": no progress for {progress.idle_s} s" if progress.idle_s else ""
-    return (done + clean(progress.text)).rstrip() + idle
+    return (done + sanitize(progress.text)).rstrip() + idle
 
 
 class ProgressLine:
@@ -54,37 +54,37 @@ class ProgressLine:
         self._is_quiet = is_quiet
         self._has_line = False  # whether the terminal shows a line that will be overwritten
         has_array = any(map(is_array, ids))
-        has_several_at_terminal = len(ids) > 1 and self._is_terminal
-        self.is_shown = not is_quiet and (has_array or has_several_at_terminal)
+        has_several_in_terminal = len(ids) > 1 and self._is_terminal
+        self.is_shown = not is_quiet and (has_array or has_several_in_terminal)
         self._counts: dict[str, Mapping[str, int]] = {}  # task counts by state, keyed by array ID
         self._is_single = len(ids) == 1 and not is_array(ids[0])
-        self._warned_of_copy: set[str] = set()  # tasks whose snapshot problem was already printed
+        self._snapshot_warned_ids: set[str] = set()  # tasks whose snapshot problem was already printed
         self._origins: dict[str, str] = {}  # the last origin that was printed, by task
         self._phases: dict[str, str] = {}  # the current phase, by task ID
         self._has_shown_phase = False
         self._totals = Counter(total=len(ids))
-        self._ended_before_wait = 0  # tasks that finished before their sweep's first report
-        self._began_at = time.monotonic()
-        self._shown_at = -inf if self._is_terminal else self._began_at
+        self._finished_before_wait = 0  # tasks that finished before their sweep's first report
+        self._started_at = time.monotonic()
+        self._shown_at = -inf if self._is_terminal else self._started_at
 
-    def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
+    def on_progress(self, task_id: str, report: Mapping[str, Any]) -> None:
         """Update the line with a progress report from the daemon, and print a new origin or snapshot problem.
 
         A report without `fraction` holds an array's counts. Any other is about one task: it is shown in full in a
         terminal if that is the only task, and otherwise only by its phase.
         """
-        if news.get("snapshot_problem") and task_id not in self._warned_of_copy:
-            self._warned_of_copy.add(task_id)
+        if report.get("snapshot_problem") and task_id not in self._snapshot_warned_ids:
+            self._snapshot_warned_ids.add(task_id)
             self.clear()
-            warn(f"task {short(task_id)}: {clean(news['snapshot_problem'])}")
-        self.on_origins(task_id, [news.get("origin", "")])
-        if "fraction" not in news:
-            self.on_count(task_id, news)
+            warn(f"task {short(task_id)}: {sanitize(report['snapshot_problem'])}")
+        self.on_origins(task_id, [report.get("origin", "")])
+        if "fraction" not in report:
+            self.on_count(task_id, report)
         elif self._is_single and self._is_terminal and not self._is_quiet:
-            bar = "" if news["fraction"] is None else f"{bar_text(news['fraction'])} "
-            self._write(bar + _attempt_text(as_answer(news, ProgressView)))
-        elif news.get("phase"):
-            self._phases[task_id] = _attempt_text(as_answer(news, ProgressView))
+            bar = "" if report["fraction"] is None else f"{bar_text(report['fraction'])} "
+            self._write(bar + _attempt_text(parse_response(report, ProgressView)))
+        elif report.get("phase"):
+            self._phases[task_id] = _attempt_text(parse_response(report, ProgressView))
             self._show(is_due=self._is_terminal or not self._has_shown_phase)
             self._has_shown_phase = True
         elif self._phases.pop(task_id, None):
@@ -98,21 +98,21 @@ class ProgressLine:
             if line and not self._is_quiet:
                 self._origins[task_id] = line
                 self.clear()
-                warn(f"task {short(task_id)}: {clean(line)}")
+                warn(f"task {short(task_id)}: {sanitize(line)}")
 
     def on_count(self, array_id: str, count: Mapping[str, int]) -> None:
         """Replace an array's counts by state in the totals. Until its first report, an array counts as one task."""
         if array_id not in self._counts and is_array(array_id):
-            self._ended_before_wait += _ended(count) - count.get("cancelled", 0)
+            self._finished_before_wait += _finished_count(count) - count.get("cancelled", 0)
         self._totals.subtract(self._counts.get(array_id, {"total": 1}))
         self._totals.update(count)
         self._counts[array_id] = count
         self._show()
 
-    def on_end(self, task_id: str, state: str) -> None:
+    def on_finished(self, task_id: str, state: str) -> None:
         """Count a finished task as an array of size one. Real arrays report through `on_count`."""
         if not is_array(task_id):
-            self.on_count(task_id, {"total": 1, state if state in ENDED else "failed": 1})
+            self.on_count(task_id, {"total": 1, state if state in FINISHED_KEYS else "failed": 1})
 
     def clear(self) -> None:
         """Erase the progress line, so that other text can be printed."""
@@ -120,19 +120,19 @@ class ProgressLine:
             click.echo("\r\x1b[K", nl=False, err=True)
             self._has_line = False
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Print the final state, and leave it on the screen."""
         self.clear()
-        click.echo(self._text(), err=True)
+        click.echo(self._totals_text(), err=True)
 
     def _show(self, *, is_due: bool = False) -> None:
         """Draw the totals and one task's phase, at most once per interval unless `is_due`."""
         now = time.monotonic()
-        interval_s = REDRAW_S if self._is_terminal else LINE_S
+        interval_s = REDRAW_S if self._is_terminal else LINE_INTERVAL_S
         is_stale = now - self._shown_at >= interval_s
         if self.is_shown and (is_due or is_stale):
             self._shown_at = now
-            text = self._text()
+            text = self._totals_text()
             if phase := next(iter(self._phases.values()), ""):
                 text += f"  ({phase})"
             self._write(text)
@@ -144,15 +144,15 @@ class ProgressLine:
         click.echo(text[:columns], nl=not self._is_terminal, err=True)
         self._has_line = self._is_terminal
 
-    def _text(self) -> str:
+    def _totals_text(self) -> str:
         """Format the totals, and the rate at which tasks completed during this wait."""
-        waited_s = time.monotonic() - self._began_at
-        rate = (_ended(self._totals) - self._totals["cancelled"] - self._ended_before_wait) / waited_s
+        waited_s = time.monotonic() - self._started_at
+        rate = (_finished_count(self._totals) - self._totals["cancelled"] - self._finished_before_wait) / waited_s
         text = count_text(self._totals)
         if waited_s > 1 and rate >= 0.1:
             text += f"  {rate:,.1f}/s"
         return text
 
 
-def _ended(count: Mapping[str, int]) -> int:
-    return sum(count.get(word, 0) for word in ENDED)
+def _finished_count(count: Mapping[str, int]) -> int:
+    return sum(count.get(state, 0) for state in FINISHED_KEYS)

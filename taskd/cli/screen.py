@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from taskd.util.system.standard_streams import unescaped
+from taskd.util.system.standard_streams import unescaped_stream
 
 
 def has_screen() -> bool:
@@ -23,6 +23,6 @@ def open_screen() -> Iterator[Callable[[str], None]]:
     from rich.text import Text
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Unwind on SIGTERM to restore the cursor.
-    console = Console(file=unescaped(sys.stdout), highlight=False)
+    console = Console(file=unescaped_stream(sys.stdout), highlight=False)
     with LiveDisplay(console=console, screen=True, auto_refresh=False) as screen:
         yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)

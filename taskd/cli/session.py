@@ -15,9 +15,9 @@ import click
 
 from taskd.cli.output import warn
 from taskd.client import endpoints
-from taskd.client.arrays import is_array, may_name_several
+from taskd.client.arrays import is_array, may_select_several
 from taskd.client.errors import ApiError
-from taskd.client.request import ENDLESS, Deadline, HttpRequest
+from taskd.client.request import NO_DEADLINE, Deadline, HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import ProtocolError, TaskdError
 from taskd.util.formats.limits import PAGE_TASKS_MAX
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from taskd.schema.base import ResponseBody
     from taskd.schema.tasks import TaskView
 
-Kind = TypeVar("Kind", bound="ResponseBody")
+ResponseT = TypeVar("ResponseT", bound="ResponseBody")
 
 # How long waiting commands retry a request, because a scheduler may restart in the meantime. Other commands fail
 # immediately.
 RETRY_TIMEOUT_S = 30.0
-_WHOLE_ID = re.compile(r"[0-9a-fA-F-]{36}")
+_FULL_ID = re.compile(r"[0-9a-fA-F-]{36}")
 
 
 class Session:
@@ -43,7 +43,7 @@ class Session:
         if socket and access:
             raise click.UsageError("--socket specifies a local daemon and --access a remote one: pass only one")
         self._access = access
-        self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
+        self.transport = Transport(socket, access=access, on_retry=self._on_retry)
         self._has_warned = False
         self.before_warning: Callable[[], None] = lambda: None
 
@@ -62,54 +62,58 @@ class Session:
         self.transport.retry_timeout_s = retry_timeout_s
         self._has_warned = False
 
-    def ask(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Any:
+    def call(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> Any:
         """Send a request and return the parsed JSON response. Raises ApiError, NoDaemon, TimeoutError."""
-        return json.loads(self.transport.request(call, deadline))
+        return json.loads(self.transport.request(request, deadline))
 
-    def read(self, call: HttpRequest, kind: type[Kind], deadline: Deadline = ENDLESS) -> Kind:
-        """Like `call`, but return a `taskd.schema` instance.
+    def read(self, request: HttpRequest, response_type: type[ResponseT], deadline: Deadline = NO_DEADLINE) -> ResponseT:
+        """Like `request`, but return a `taskd.schema` instance.
 
-        `submit` and `run` use `call`, because they start faster without importing the schema classes.
+        `submit` and `run` use `request`, because they start faster without importing the schema classes.
         """
-        return as_answer(self.ask(call, deadline), kind)
+        return parse_response(self.call(request, deadline), response_type)
 
-    def find(self, call: HttpRequest, kind: type[Kind]) -> Kind | None:
+    def find(self, request: HttpRequest, response_type: type[ResponseT]) -> ResponseT | None:
         """Like `read`, but return None if the object does not exist."""
         try:
-            return self.read(call, kind)
+            return self.read(request, response_type)
         except ApiError as error:
             if error.status != 404:
                 raise
             return None
 
-    def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
+    def resolve_ids(self, references: Iterable[str], deadline: Deadline = NO_DEADLINE) -> list[str]:
         """Resolve names, ID suffixes, `last` and selectors such as `last.1-20` to full IDs, without duplicates."""
-        return list(dict.fromkeys(task_id for text in texts for task_id in self._ids_of(text, deadline)))
+        return list(
+            dict.fromkeys(
+                task_id for reference in references for task_id in self._resolve_reference(reference, deadline)
+            )
+        )
 
-    def _ids_of(self, text: str, deadline: Deadline) -> list[str]:
+    def _resolve_reference(self, reference: str, deadline: Deadline) -> list[str]:
         """Resolve one reference to full IDs. Any array of a sweep, such as a retry, resolves to the sweep itself."""
-        if may_name_several(text):
+        if may_select_several(reference):
             ids = [
                 json.loads(line)["id"]
-                for line in self.transport.lines(endpoints.results(text, with_array=True), deadline)
+                for line in self.transport.lines(endpoints.results(reference, with_array=True), deadline)
             ]
             # If the reference turns out to be a whole sweep, the sweep's own line comes first.
             return ids[:1] if is_array(ids[0]) else ids
-        if _WHOLE_ID.fullmatch(text) and not is_array(text):
-            return [text]
-        task = self.ask(endpoints.task(text), deadline)
+        if _FULL_ID.fullmatch(reference) and not is_array(reference):
+            return [reference]
+        task = self.call(endpoints.task(reference), deadline)
         return [task["sweep" if is_array(task["id"]) else "id"]]
 
     def tasks(
-        self, filters: dict[str, Any], page_size: int = PAGE_TASKS_MAX, deadline: Deadline = ENDLESS
+        self, filters: dict[str, Any], page_size: int = PAGE_TASKS_MAX, deadline: Deadline = NO_DEADLINE
     ) -> Iterator[TaskView]:
         """Yield all matching tasks, newest first, fetching pages lazily."""
         from taskd.schema.tasks import TaskPage
 
         cursor: str | None = ""
         while cursor is not None:
-            call = endpoints.tasks(**filters, cursor=cursor, limit=min(page_size, PAGE_TASKS_MAX))
-            page = self.read(call, TaskPage, deadline)
+            request = endpoints.tasks(**filters, cursor=cursor, limit=min(page_size, PAGE_TASKS_MAX))
+            page = self.read(request, TaskPage, deadline)
             yield from page.tasks
             cursor = page.cursor
 
@@ -119,27 +123,27 @@ class Session:
     def __exit__(self, *error: object) -> None:
         self.transport.close()
 
-    def _on_trouble(self, error: TaskdError) -> None:
+    def _on_retry(self, error: TaskdError) -> None:
         """Warn once that a request failed and is being retried."""
         if not self._has_warned:
             self._has_warned = True
             self.before_warning()
             retry_timeout_s = self.transport.retry_timeout_s
-            how_long = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
-            warn(f"{error.problem.rstrip('.')}; trying again {how_long}")
+            duration = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
+            warn(f"{error.problem.rstrip('.')}; trying again {duration}")
 
 
-def as_answer(document: object, kind: type[Kind]) -> Kind:
+def parse_response(document: object, response_type: type[ResponseT]) -> ResponseT:
     """Convert a JSON response to its schema class. Raises ProtocolError."""
     import msgspec
 
     try:
-        return msgspec.convert(document, kind)
+        return msgspec.convert(document, response_type)
     except msgspec.ValidationError as error:
         raise ProtocolError(f"cannot parse the daemon's response: {error}", advice="compare the versions") from None
 
 
-def daemon_beside(path: str, role: str) -> Session | None:
+def sibling_daemon_session(path: str, role: str) -> Session | None:
     """Return a session with this machine's separate daemon for `role`, whose socket is in the directory of `path`.
 
     Returns None if there is no such socket, or if it belongs to the same daemon.
@@ -149,7 +153,7 @@ def daemon_beside(path: str, role: str) -> Session | None:
     return Session(socket) if is_other and os.path.exists(socket) else None
 
 
-def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable[..., list[Any]]:
+def daemon_completer(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable[..., list[Any]]:
     """Return a shell completer for the values and help texts that `find` fetches. Empty if no daemon responds."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
@@ -157,7 +161,9 @@ def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable
 
         try:
             with Session(ctx.params.get("socket"), ctx.params.get("access")) as session:
-                return [CompletionItem(word, help=text) for word, text in find(session) if word.startswith(incomplete)]
+                return [
+                    CompletionItem(value, help=text) for value, text in find(session) if value.startswith(incomplete)
+                ]
         except TaskdError:
             return []
 
@@ -179,7 +185,7 @@ def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def check_local(session: Session, what: str) -> None:
+def require_local_daemon(session: Session, feature: str) -> None:
     """Raise UsageError unless the daemon is on this machine."""
     if sys.platform != "linux" or session.transport.is_remote:
-        raise click.UsageError(f"{what} works only on a machine in the cluster: log in to one with ssh")
+        raise click.UsageError(f"{feature} works only on a machine in the cluster: log in to one with ssh")

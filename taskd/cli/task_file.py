@@ -13,11 +13,11 @@ from typing import Any, NamedTuple, TypeGuard
 
 import click
 
-from taskd.cli.work import with_address
+from taskd.cli.submission import with_notify_address
 from taskd.client.draft import TaskDraft
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
-from taskd.util.formats.values import in_local_zone
+from taskd.util.formats.values import with_local_zone
 
 # TOML also accepts these dotted names for the fields of `array`.
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.max_concurrent", "array.max_failures"}
@@ -70,7 +70,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     overrides = options._replace(name=None, after=None, labels={**(options.labels or {}), "run": run})
     steps = dict[str, PipelineStep]()
     upstreams = dict[str, list[str]]()
-    defaults = _checked(defaults, "[defaults]")
+    defaults = _validate_table(defaults, "[defaults]")
     for name, table in tables.items():
         steps[name] = _read_step(name, table, defaults, overrides)
         upstreams[name] = [condition.rpartition(":")[2] for condition in steps[name].task.after or ()]
@@ -80,7 +80,7 @@ def read_pipeline(source: str, options: TaskDraft) -> Pipeline:
     except CycleError as error:
         raise click.UsageError(f"{source}: these tasks wait for each other: {' → '.join(error.args[1])}") from None
     _check_references({name: steps[name] for name in order}, upstreams)
-    return Pipeline([_linked(steps[name], steps, options.after or ()) for name in order], run)
+    return Pipeline([_link_dependencies(steps[name], steps, options.after or ()) for name in order], run)
 
 
 def _is_table_of_tables(value: object) -> TypeGuard[dict[str, dict[str, Any]]]:
@@ -89,37 +89,37 @@ def _is_table_of_tables(value: object) -> TypeGuard[dict[str, dict[str, Any]]]:
 
 def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> PipelineStep:
     """Build the step for the table [task.NAME]. It overrides `defaults`, and the command line's `overrides` win."""
-    fields = _merged({"name": name}, defaults, _checked(table, f"[task.{name}]"))
+    fields = _merge_tables({"name": name}, defaults, _validate_table(table, f"[task.{name}]"))
     _check_names(fields, FIELDS - ARRAY_FIELDS, f"[task.{name}]")  # In quotes, a dotted name is not part of `array`.
-    each = _as_texts(fields.pop("each")) if "each" in fields else None
-    has_entries = not {"numbers", "items"}.isdisjoint(fields.get("array", ()))
-    if each is not None and has_entries:
+    each = _as_string_list(fields.pop("each")) if "each" in fields else None
+    has_array_tasks = not {"numbers", "items"}.isdisjoint(fields.get("array", ()))
+    if each is not None and has_array_tasks:
         raise click.UsageError(f"[task.{name}]: `each` and `array` both list the tasks of a sweep: specify only one")
-    after = _as_texts(fields.pop("after", []))
-    task = with_address(TaskDraft(**fields, after=after))
-    task = TaskDraft._make(map(_overridden, task, overrides))  # field by field
+    after = _as_string_list(fields.pop("after", []))
+    task = with_notify_address(TaskDraft(**fields, after=after))
+    task = TaskDraft._make(map(_override, task, overrides))  # field by field
     if overrides.fetch:
         task = task._replace(fetch=[*fields.get("fetch", ()), *overrides.fetch])
     if isinstance(task.at, str):
-        task = task._replace(at=in_local_zone(task.at, time.time()))
+        task = task._replace(at=with_local_zone(task.at, time.time()))
     return PipelineStep(task, each)
 
 
-def _checked(table: Json, where: str) -> Json:
+def _validate_table(table: Json, location: str) -> Json:
     """Return the table with the `array = "1-3"` shorthand expanded. Raises UsageError for a wrong name or type."""
     array = table.get("array", {})
     if not isinstance(array, dict):
         array = {"numbers": str(array)}
         table = {**table, "array": array}
     fields = table | {f"array.{key}": value for key, value in array.items()}
-    _check_names(fields, FIELDS, where)
-    for name, wanted in _FIELD_TYPES.items():
-        if name in fields and not isinstance(fields[name], wanted):
-            raise click.UsageError(f"{where} {name}: {fields[name]!r} must be {_TYPE_NAMES[wanted]}")
+    _check_names(fields, FIELDS, location)
+    for name, expected_type in _FIELD_TYPES.items():
+        if name in fields and not isinstance(fields[name], expected_type):
+            raise click.UsageError(f"{location} {name}: {fields[name]!r} must be {_TYPE_NAMES[expected_type]}")
     return table
 
 
-def _as_texts(value: object) -> list[str]:
+def _as_string_list(value: object) -> list[str]:
     """Convert a list or a single value to a list of strings."""
     items = value if isinstance(value, list) else [value]
     return [str(item) for item in items]
@@ -132,18 +132,20 @@ def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, lis
     """
     last_table_by_name = dict[str, str]()
     for table, step in ordered.items():
-        for wanted in upstreams[table]:
-            name = str(ordered[wanted].task.name)
-            found = last_table_by_name[name]
-            if found != wanted:
+        for upstream in upstreams[table]:
+            name = str(ordered[upstream].task.name)
+            resolved = last_table_by_name[name]
+            if resolved != upstream:
                 raise click.UsageError(
-                    f"[task.{table}] after: [task.{wanted}] and [task.{found}] are both named {name!r}: "
+                    f"[task.{table}] after: [task.{upstream}] and [task.{resolved}] are both named {name!r}: "
                     "give each its own `name`"
                 )
         last_table_by_name[str(step.task.name)] = table
 
 
-def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]) -> PipelineStep:
+def _link_dependencies(
+    step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]
+) -> PipelineStep:
     """Return the step with `after` in API form, where @NAME is an earlier task in the same request."""
     conditions = []
     for condition in step.task.after or ():
@@ -152,28 +154,28 @@ def _linked(step: PipelineStep, steps: dict[str, PipelineStep], more_conditions:
     return step._replace(task=step.task._replace(after=[*conditions, *more_conditions]))
 
 
-def _check_names(found: Iterable[str], known: Collection[str], where: str) -> None:
+def _check_names(names: Iterable[str], known: Collection[str], location: str) -> None:
     """Raise UsageError with a suggestion for the first unknown name. `location` is its position in the file."""
-    for name in found:
+    for name in names:
         if name not in known:
-            close = ["argv"] if name == "command" else get_close_matches(name, known, 1, 0.5)
-            hint = f"did you mean {close[0]}?" if close else f"known: {', '.join(sorted(known))}"
-            raise click.UsageError(f"{where}: there is no {name!r} here; {hint}")
+            matches = ["argv"] if name == "command" else get_close_matches(name, known, 1, 0.5)
+            hint = f"did you mean {matches[0]}?" if matches else f"known: {', '.join(sorted(known))}"
+            raise click.UsageError(f"{location}: there is no {name!r} here; {hint}")
 
 
-def _merged(*tables: Json) -> Json:
+def _merge_tables(*tables: Json) -> Json:
     """Merge tables, with later ones overriding earlier ones. Dates and times become strings."""
-    found: Json = {}
+    merged: Json = {}
     for table in tables:
         for name, value in table.items():
             if isinstance(value, datetime.date | datetime.time):
-                found[name] = value.isoformat()
+                merged[name] = value.isoformat()
             else:
-                found[name] = _overridden(found.get(name), value)
-    return found
+                merged[name] = _override(merged.get(name), value)
+    return merged
 
 
-def _overridden(earlier: Any, later: Any) -> Any:
+def _override(earlier: Any, later: Any) -> Any:
     """Return `later` unless it is None. Objects, such as `env`, are merged."""
     if later is None:
         return earlier

@@ -14,21 +14,28 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from taskd.cli.commands.cancel import RETRIED_STATES
-from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
-from taskd.cli.files import report_fetched, report_left
-from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn, wrapped
+from taskd.cli.exit_codes import (
+    OUTPUT_MISSING,
+    TIMED_OUT,
+    exit_code_of,
+    outcome_text,
+    print_warnings,
+    task_outcome_text,
+)
+from taskd.cli.files import report_fetched, report_leftover_files
+from taskd.cli.output import note, plural, print_json, print_json_lines, sanitize, short, warn, wrap_for_terminal
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_result
-from taskd.client.arrays import entry_id, entry_ids, is_array
+from taskd.client.arrays import array_task_id, array_task_ids, is_array
 from taskd.client.files.cut_through import prefetch_results
-from taskd.client.left_files import has_left_files, may_have_results
-from taskd.client.request import ENDLESS, Deadline, Json
+from taskd.client.leftover_files import has_leftover_files, may_have_results
+from taskd.client.request import NO_DEADLINE, Deadline, Json
+from taskd.client.responses import Result, decode_result
 from taskd.client.result_table import failure_lines, memory_advice, retry_state_options
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
-from taskd.client.submission import groups_of
+from taskd.client.submission import chunk_ids
 from taskd.errors import short_list
 from taskd.schema.tasks import TaskDetail
 
@@ -38,12 +45,12 @@ if TYPE_CHECKING:
 
 ORIGINS_SHOWN_MAX = 10
 FAILURES_SHOWN_MAX = 10
-CANCELLED_NAMED_MAX = 3
+CANCELLED_LISTED_MAX = 3
 BUILD_ERROR = "EnvironmentFailed"  # The error type of a task whose packages could not be installed.
 MEMORY_ERROR = "OutOfMemory"
 
 
-class Waiting:
+class TaskWaiter:
     """Waits for tasks and sweeps, given by full ID, to finish."""
 
     def __init__(
@@ -53,7 +60,7 @@ class Waiting:
         *,
         is_quiet: bool = False,
         run: str = "",
-        returned: FetchedFiles | None = None,
+        fetched: FetchedFiles | None = None,
         retried: RetriedFiles | None = None,
     ) -> None:
         """`run` is the label shared by a pipeline's tasks. If it is given, each task is reported as it finishes.
@@ -67,7 +74,7 @@ class Waiting:
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
-        self._results_with_left_files: dict[str, Result] = {}
+        self._results_with_leftovers: dict[str, Result] = {}
         self._printed_details: set[str] = set()
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
@@ -76,10 +83,10 @@ class Waiting:
         self._cause_lines_by_sweep: dict[str, list[str]] = {}  # the summary lines for each sweep's failures
         self._advice: list[str] = []
         self._ids_with_files: list[str] = []  # the tasks and sweeps that returned files
-        self._fetched_files = returned
+        self._fetched_files = fetched
         self._retried_files = retried
 
-    def run(self, deadline: Deadline = ENDLESS) -> None:
+    def run(self, deadline: Deadline = NO_DEADLINE) -> None:
         """Wait until all tasks finish or the deadline expires, then print a summary. Raises ApiError, NoDaemon."""
         downloading_ids = self._ids_with_downloads()
         self._wait_for_results(downloading_ids, deadline)
@@ -87,11 +94,11 @@ class Waiting:
             print_warnings(self._warnings)
         if self._fetched_files is not None:
             if self._run_label:
-                self._fetched_files.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
+                self._fetched_files.no_files_reasons.clear()  # Not all tasks of a TOML file have `fetch`.
             report_fetched(self._fetched_files)
         if not self._is_quiet:
-            report_left(self._session, list(self._results_with_left_files.values()))
-            self._summarise()
+            report_leftover_files(self._session, list(self._results_with_leftovers.values()))
+            self._print_summary()
 
     def _ids_with_downloads(self) -> Collection[str]:
         """Return the tasks and arrays whose returned files are downloaded during the wait."""
@@ -102,17 +109,19 @@ class Waiting:
     def _wait_for_results(self, downloading_ids: Collection[str], deadline: Deadline) -> None:
         """Record each result and download its files, until all have arrived or the deadline expires."""
 
-        def on_news(task_id: str, progress: Json) -> None:
-            self._progress.on_news(task_id, progress)
+        def on_progress(task_id: str, progress: Json) -> None:
+            self._progress.on_progress(task_id, progress)
             if task_id in downloading_ids:
                 prefetch_results(self._session.transport, progress)
 
         # Also wait for the individual array tasks, so that each one's files are written as soon as it finishes.
         array_ids = filter(is_array, downloading_ids)
-        details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
-        wanted = set(self._ids)
-        entries = (entry for array in details for entry in entry_ids(array) if entry not in wanted)
-        window = MapWindow(groups_of(chain(self._ids, entries), on_news), is_ordered=False)
+        details = (self._session.call(endpoints.task(array_id)) for array_id in array_ids)
+        awaited = set(self._ids)
+        array_tasks = (
+            array_task for array in details for array_task in array_task_ids(array) if array_task not in awaited
+        )
+        window = MapWindow(chunk_ids(chain(self._ids, array_tasks), on_progress), is_ordered=False)
         try:
             with (
                 self._fetched_files or nullcontext(),
@@ -120,9 +129,9 @@ class Waiting:
             ):
                 for result in results:
                     self._collect_files(result)
-                    if result.id in wanted:
-                        self._on_end(result)
-                self._download_files_of_retries()
+                    if result.id in awaited:
+                        self._on_finished(result)
+                self._download_retry_files()
         except TimeoutError:
             self._is_timed_out = True
         finally:
@@ -145,11 +154,11 @@ class Waiting:
 
     def print_json(self) -> None:
         """Print one document for a single task, or one line per task for several."""
-        found = [self.results[task_id] for task_id in self._ids if task_id in self.results]
-        if len(self._ids) == 1 and found:
-            print_json(found[0])
+        completed = [self.results[task_id] for task_id in self._ids if task_id in self.results]
+        if len(self._ids) == 1 and completed:
+            print_json(completed[0])
         else:
-            print_lines(found)
+            print_json_lines(completed)
 
     def print_result(self) -> None:
         """Print the result of the task as JSON; nothing if it did not succeed."""
@@ -162,18 +171,18 @@ class Waiting:
     def _collect_files(self, result: Result) -> None:
         """Collect a finished task's warnings and leftover files, and download its --fetch files if requested."""
         self._warnings.update(result.warnings)
-        if has_left_files(result):
-            self._results_with_left_files[result.id] = result
+        if has_leftover_files(result):
+            self._results_with_leftovers[result.id] = result
         if self._retried_files:
-            self._retried_files.take(result)
+            self._retried_files.fetch_result(result)
         elif self._fetched_files:
             is_successful_task = result.is_success and not is_array(result.id)
             if is_successful_task or may_have_results(result):
-                self._fetched_files.take(result)
+                self._fetched_files.fetch_result(result)
             else:
-                self._fetched_files.compare(result)
+                self._fetched_files.register_for_conflicts(result)
 
-    def _download_files_of_retries(self) -> None:
+    def _download_retry_files(self) -> None:
         """Download the files of array tasks that were retried during the wait.
 
         Each retry is passed on under the original array task's ID. Otherwise the two would look like different tasks
@@ -184,19 +193,19 @@ class Waiting:
         for sweep in self._sweeps.values():
             if not sweep.newest_retry:
                 continue
-            for entry in self._entries(sweep.id):
-                if entry.array != sweep.id and entry.index is not None:
-                    first_id = entry_id(sweep.id, entry.index)
-                    self._collect_files(replace(entry, id=first_id, array=sweep.id))
-                    self._results_with_left_files.pop(first_id, None)
-                    if has_left_files(entry):
-                        self._results_with_left_files[entry.id] = entry
+            for array_task in self._read_array_tasks(sweep.id):
+                if array_task.array != sweep.id and array_task.index is not None:
+                    first_id = array_task_id(sweep.id, array_task.index)
+                    self._collect_files(replace(array_task, id=first_id, array=sweep.id))
+                    self._results_with_leftovers.pop(first_id, None)
+                    if has_leftover_files(array_task):
+                        self._results_with_leftovers[array_task.id] = array_task
 
-    def _on_end(self, result: Result) -> None:
+    def _on_finished(self, result: Result) -> None:
         """Record the result of an awaited task or sweep, and update the progress. A pipeline also prints a line."""
         self.results[result.id] = result
         self._progress.on_origins(result.id, result.origins)
-        self._progress.on_end(result.id, result.state)
+        self._progress.on_finished(result.id, result.state)
         if may_have_results(result):
             self._ids_with_files.append(result.id)
         # Read a sweep immediately, because it may be purged before the other tasks finish.
@@ -207,7 +216,7 @@ class Waiting:
                 self._prepare_sweep_summary(sweep)
         if self._run_label and not self._is_quiet and result.reason_code != "dependency":
             self._progress.clear()
-            click.echo(sentence(to_builtins(result)).partition("\n")[0], err=True)
+            click.echo(task_outcome_text(to_builtins(result)).partition("\n")[0], err=True)
 
     def _prepare_sweep_summary(self, sweep: TaskDetail) -> None:
         """Collect a finished sweep's failure causes, warnings and advice for the summary, and print its restarts.
@@ -216,39 +225,45 @@ class Waiting:
         """
         reserved_bytes = sweep.resources.get("memory")
         # If files are fetched, we have already seen each task.
-        may_have_left_files = sweep.type == "command" and self._fetched_files is None
-        needs_entries = sweep.state != "succeeded" or reserved_bytes or may_have_left_files or sweep.resume
-        entries = self._read_outcomes(sweep) if needs_entries else []
-        self._print_origins(entries, sweep.sweep or sweep.id)
-        if may_have_left_files:
-            self._results_with_left_files |= {entry.id: entry for entry in entries if has_left_files(entry)}
-        self._cause_lines_by_sweep[sweep.id] = self._cause_lines(entries)
-        if reserved_bytes and (advice := memory_advice(entries, reserved_bytes)):
+        may_have_leftovers = sweep.type == "command" and self._fetched_files is None
+        needs_array_tasks = sweep.state != "succeeded" or reserved_bytes or may_have_leftovers or sweep.resume
+        array_tasks = self._read_outcomes(sweep) if needs_array_tasks else []
+        self._print_origins(array_tasks, sweep.sweep or sweep.id)
+        if may_have_leftovers:
+            self._results_with_leftovers |= {
+                array_task.id: array_task for array_task in array_tasks if has_leftover_files(array_task)
+            }
+        self._cause_lines_by_sweep[sweep.id] = self._cause_lines(array_tasks)
+        if reserved_bytes and (advice := memory_advice(array_tasks, reserved_bytes)):
             self._warnings[advice] = 1
-        self._add_sweep_advice(sweep, entries)
+        self._add_sweep_advice(sweep, array_tasks)
 
-    def _add_sweep_advice(self, sweep: TaskDetail, entries: list[Result]) -> None:
+    def _add_sweep_advice(self, sweep: TaskDetail, array_tasks: list[Result]) -> None:
         """Add the commands that show a finished sweep's output and results, and that retry its failed tasks."""
         name = short(sweep.sweep or sweep.id)
-        if failed := [entry for entry in entries if entry.state in RETRIED_STATES]:
+        if failed := [array_task for array_task in array_tasks if array_task.state in RETRIED_STATES]:
             self._advice.append(f"see the output: taskd logs {name}.{failed[0].index}")
             if not self._run_label:
-                which = f"--in {name}" if any(entry.state == "cancelled" for entry in entries) else name
-                self._advice.append(f"run the failed tasks again: taskd retry {which}{_retry_options(failed)} --wait")
+                selector = (
+                    f"--in {name}" if any(array_task.state == "cancelled" for array_task in array_tasks) else name
+                )
+                self._advice.append(
+                    f"run the failed tasks again: taskd retry {selector}{_retry_options(failed)} --wait"
+                )
         if "names" in (sweep.array_spec or ()) and not self._run_label:
             self._advice.append(f"the table of results: taskd results {name}")
 
-    def _print_origins(self, entries: Sequence[Result], first_array: str) -> None:
+    def _print_origins(self, array_tasks: Sequence[Result], first_array: str) -> None:
         """For a --resume sweep: print what each restarted task resumed from."""
 
-        def was_restarted(entry: Result) -> bool:
+        def was_restarted(array_task: Result) -> bool:
             """Whether this array task has run before. `origins` has one message per attempt."""
-            is_retry = entry.array != first_array
-            return bool(entry.origins) if is_retry else len(entry.origins) > 1
+            is_retry = array_task.array != first_array
+            return bool(array_task.origins) if is_retry else len(array_task.origins) > 1
 
-        restarted = [entry for entry in entries if was_restarted(entry)]
-        for entry in restarted[:ORIGINS_SHOWN_MAX]:
-            self._progress.on_origins(entry.id, entry.origins[-1:])
+        restarted = [array_task for array_task in array_tasks if was_restarted(array_task)]
+        for array_task in restarted[:ORIGINS_SHOWN_MAX]:
+            self._progress.on_origins(array_task.id, array_task.origins[-1:])
         if len(restarted) > ORIGINS_SHOWN_MAX:
             warn(f"{len(restarted):,} tasks were restarted in total. `taskd show` shows where each resumed from")
 
@@ -257,24 +272,26 @@ class Waiting:
 
         Also records whether any of them returned files.
         """
-        entries = []
+        array_tasks = []
         has_files = False
-        for entry in self._entries(sweep.id):
-            entries.append(replace(entry, result=None, files=None))
-            has_files |= may_have_results(entry)
+        for array_task in self._read_array_tasks(sweep.id):
+            array_tasks.append(replace(array_task, result=None, files=None))
+            has_files |= may_have_results(array_task)
         if has_files:
             self._ids_with_files.append(sweep.sweep or sweep.id)
-        return entries
+        return array_tasks
 
-    def _entries(self, array_id: str) -> Iterator[Result]:
+    def _read_array_tasks(self, array_id: str) -> Iterator[Result]:
         return map(decode_result, self._session.transport.lines(endpoints.results(array_id)))
 
-    def _cause_lines(self, entries: Sequence[Result]) -> list[str]:
+    def _cause_lines(self, array_tasks: Sequence[Result]) -> list[str]:
         """Return the summary lines on why array tasks failed, with the details of each failed package installation."""
-        lines = [f"  {wrapped(clean(line), '    ')}" for line in failure_lines(entries, FAILURES_SHOWN_MAX)]
-        for entry in entries:
-            if entry.error is not None and entry.error.type == BUILD_ERROR:
-                lines += self._take_unprinted_lines(clean(entry.error.message, "\n").partition("\n")[2])
+        lines = [
+            f"  {wrap_for_terminal(sanitize(line), '    ')}" for line in failure_lines(array_tasks, FAILURES_SHOWN_MAX)
+        ]
+        for array_task in array_tasks:
+            if array_task.error is not None and array_task.error.type == BUILD_ERROR:
+                lines += self._take_unprinted_lines(sanitize(array_task.error.message, "\n").partition("\n")[2])
         return lines
 
     def _take_unprinted_lines(self, details: str) -> list[str]:
@@ -308,27 +325,27 @@ class Waiting:
         known = {*self.results, *(sweep.newest_retry for sweep in self._sweeps.values())}
         return all(text.rpartition(":")[2] in known for text in after)
 
-    def _summarise(self) -> None:
+    def _print_summary(self) -> None:
         """Print the final counts, the advice, the tasks cancelled by a dependency, and the failures.
 
         The failures come last, because the user looks there first.
         """
         if self._is_timed_out:
-            left = len(self._ids) - len(self.results)
-            warn(f"{plural(left, 'task')} of {len(self._ids):,} did not finish in time")
+            unfinished_count = len(self._ids) - len(self.results)
+            warn(f"{plural(unfinished_count, 'task')} of {len(self._ids):,} did not finish in time")
         if any(result.provisional for result in self.results.values()):
             note("provisional: a scheduler that is offline may have a different result")
         if self._progress.is_shown:
-            self._progress.end()
+            self._progress.finish()
         if self._ids_with_files and not (self._fetched_files or self._retried_files):
-            which = short(self._ids_with_files[0]) if len(self._ids_with_files) == 1 else "ID"
-            click.echo(f"get the returned files: taskd fetch {which}", err=True)
+            selector = short(self._ids_with_files[0]) if len(self._ids_with_files) == 1 else "ID"
+            click.echo(f"get the returned files: taskd fetch {selector}", err=True)
         if len(self._ids) == 1 and not self._progress.is_shown:
             for result in self.results.values():
                 if self._failures:
-                    warn(sentence(to_builtins(result)))
+                    warn(task_outcome_text(to_builtins(result)))
                 else:
-                    note(text_of(to_builtins(result)))
+                    note(outcome_text(to_builtins(result)))
             return
         self._print_advice_and_failures()
 
@@ -340,7 +357,7 @@ class Waiting:
             command = f"taskd retry --label run={self._run_label}{retry_state_options(self._failures)}"
             click.echo(f"retry the tasks that did not succeed: {command}", err=True)
         if effects:
-            names = short_list([clean(it.name) or short(it.id) for it in effects], CANCELLED_NAMED_MAX)
+            names = short_list([sanitize(it.name) or short(it.id) for it in effects], CANCELLED_LISTED_MAX)
             click.echo(f"{'cancelled because of an earlier task' if causes else 'not needed'}: {names}", err=True)
         for line in self._failure_lines(causes):
             click.echo(line, err=True)
@@ -348,8 +365,8 @@ class Waiting:
     def _causes_and_effects(self) -> tuple[list[Result], list[Result]]:
         """Split the failures into root causes and tasks that finished only because of a dependency."""
         causes = [result for result in self._failures if result.reason_code != "dependency"]
-        ended = (self.results[task_id] for task_id in self._ids if task_id in self.results)
-        effects = [result for result in ended if result.reason_code == "dependency"]
+        finished = (self.results[task_id] for task_id in self._ids if task_id in self.results)
+        effects = [result for result in finished if result.reason_code == "dependency"]
         if not causes:  # The real cause is not among these failures, so the first of them is explained instead.
             causes = self._failures[:1]
             effects = [result for result in effects if result not in causes]
@@ -361,22 +378,24 @@ class Waiting:
         if len(top_level) > FAILURES_SHOWN_MAX:
             yield f"taskd: {len(top_level):,} tasks did not succeed. These are the first {FAILURES_SHOWN_MAX}:"
         for result in top_level[:FAILURES_SHOWN_MAX]:
-            first_line, _, details = sentence(to_builtins(result)).partition("\n")
+            first_line, _, details = task_outcome_text(to_builtins(result)).partition("\n")
             if len(self._ids) > 1 or result.reason_code in ("dependency", "administrator"):
                 yield first_line if self._run_label else f"taskd: {first_line}"
             yield from self._take_unprinted_lines(details)
             yield from self._cause_lines_by_sweep.get(result.id, ())
             if len(self._ids) == 1 and result.reason_code == "broken_workers":
-                yield f"taskd: {clean(result.reason)}"
-        entries = [result for result in self.results.values() if result.index is not None]
-        entries.sort(key=lambda entry: entry.index or 0)
-        if cancelled := sum(entry.state == "cancelled" for entry in entries):
+                yield f"taskd: {sanitize(result.reason)}"
+        array_tasks = [result for result in self.results.values() if result.index is not None]
+        array_tasks.sort(key=lambda array_task: array_task.index or 0)
+        if cancelled := sum(array_task.state == "cancelled" for array_task in array_tasks):
             yield f"  {cancelled:,} cancelled"
-        yield from self._cause_lines(entries)
+        yield from self._cause_lines(array_tasks)
 
 
 def _retry_options(failed: Sequence[Result]) -> str:
     """Return the retry options without which these tasks would fail the same way again."""
-    lacks_memory = any(entry.error is not None and entry.error.type == MEMORY_ERROR for entry in failed)
-    lacks_time = any(entry.state == "timed_out" for entry in failed)
-    return (" --memory SIZE" if lacks_memory else "") + (" --timeout 0" if lacks_time else "")
+    ran_out_of_memory = any(
+        array_task.error is not None and array_task.error.type == MEMORY_ERROR for array_task in failed
+    )
+    timed_out = any(array_task.state == "timed_out" for array_task in failed)
+    return (" --memory SIZE" if ran_out_of_memory else "") + (" --timeout 0" if timed_out else "")

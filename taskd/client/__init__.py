@@ -9,7 +9,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from taskd.client.answers import Result
     from taskd.client.async_client import AsyncClient, AsyncHandle
     from taskd.client.client import Client, Handle
     from taskd.client.endpoints import Filters
@@ -23,10 +22,11 @@ if TYPE_CHECKING:
         TaskFailed,
         TaskTimedOut,
     )
+    from taskd.client.responses import Result
     from taskd.client.schedules import Times
     from taskd.client.submission import ArrayOptions, HttpOptions, Options
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "responses": ("Result",),
     "async_client": ("AsyncClient", "AsyncHandle"),
     "client": ("Client", "Handle"),
@@ -68,9 +68,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    home = next((home for home, names in _HOMES.items() if name in names), None)
-    if home is None:
+    module_name = next((module_name for module_name, names in _NAMES_BY_MODULE.items() if name in names), None)
+    if module_name is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(import_module(f"{__name__}.{home}"), name)
+    value: object = getattr(import_module(f"{__name__}.{module_name}"), name)
     globals()[name] = value
     return value

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 
-from taskd.util.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.util.formats.value_lists import NEXT_CHOICE, NUMBER_CHOICE
+from taskd.util.formats.limits import ARRAY_TASKS_MAX, ITEMS_BYTES_MAX
+from taskd.util.formats.value_lists import INDEX_SELECTOR, NEXT_SELECTOR
 
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
@@ -26,7 +26,7 @@ def is_array(task_id: str) -> bool:
     return task_id[14] == "8" and task_id[15] < "8"
 
 
-def is_entry(task_id: str) -> bool:
+def is_array_task(task_id: str) -> bool:
     """Whether a full ID belongs to an array task."""
     return "88" <= task_id[14:16] <= "8f"
 
@@ -37,45 +37,45 @@ def short_id(task_id: str, array: str | None = None, index: int | None = None) -
     An array task is written as the array's short ID plus its index: 5b3f2a1b.17. If `array` is not given, it keeps its
     full ID.
     """
-    if not is_entry(task_id):
+    if not is_array_task(task_id):
         return task_id[-SHORT_ID_CHARS:]
     return f"{array[-SHORT_ID_CHARS:]}.{index}" if array else task_id
 
 
-def entry_id(array_id: str, number: int) -> str:
+def array_task_id(array_id: str, index: int) -> str:
     """Return the ID of the array task at this index."""
-    return f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}{number:06x}"
+    return f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}{index:06x}"
 
 
-def entry_ids(array: dict[str, Any]) -> Iterator[str]:
+def array_task_ids(array: dict[str, Any]) -> Iterator[str]:
     """Yield the IDs of an array's tasks, given the array's details."""
     for part in array["array_spec"]["numbers"].split(","):
         first, _, last = part.partition("-")
-        yield from (entry_id(array["id"], number) for number in range(int(first), int(last or first) + 1))
+        yield from (array_task_id(array["id"], index) for index in range(int(first), int(last or first) + 1))
 
 
-def may_name_several(text: str) -> bool:
+def may_select_several(text: str) -> bool:
     """Whether a reference may select several array tasks, like `last.1-20` or `grid lr=0.1`. It may also be a name."""
-    numbers = NUMBER_CHOICE.search(text)
-    has_several_numbers = numbers is not None and not numbers[0].removeprefix(".").isdigit()
-    return has_several_numbers or NEXT_CHOICE.search(text) is not None
+    indexes = INDEX_SELECTOR.search(text)
+    has_several_indexes = indexes is not None and not indexes[0].removeprefix(".").isdigit()
+    return has_several_indexes or NEXT_SELECTOR.search(text) is not None
 
 
-def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
+def pack_items(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
     """Encode an array's items for the API as compressed, base64-encoded JSON blocks.
 
     `encode` serializes a list. `items` is consumed block by block, because a million objects would use a lot of memory.
     Raises ValueError if there are no items or too many.
     """
-    rest = iter(items)
+    iterator = iter(items)
     blocks = list[str]()
     size = 0
-    while block := list(islice(rest, BLOCK_ITEMS)):
+    while block := list(islice(iterator, BLOCK_ITEMS)):
         data = zlib.compress(encode(block))
         size += len(data)
-        if len(blocks) * BLOCK_ITEMS + len(block) > ENTRIES_MAX or size > ITEMS_BYTES_MAX:
+        if len(blocks) * BLOCK_ITEMS + len(block) > ARRAY_TASKS_MAX or size > ITEMS_BYTES_MAX:
             raise ValueError(
-                f"one sweep takes at most {ENTRIES_MAX:,} items, and 8 MiB when compressed: split it into several"
+                f"one sweep takes at most {ARRAY_TASKS_MAX:,} items, and 8 MiB when compressed: split it into several"
             )
         blocks.append(binascii.b2a_base64(data, newline=False).decode())
     if not blocks:

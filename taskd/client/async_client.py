@@ -11,31 +11,31 @@ from typing import Any, Literal, Unpack
 
 from msgspec import UNSET, UnsetType, to_builtins
 
-from taskd.client import answers, endpoints, submission
-from taskd.client.answers import Result, decode_output, decode_schedule
+from taskd.client import endpoints, responses, submission
 from taskd.client.arrays import short_id
 from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
-from taskd.client.client import AnyClient, Client, Handle
-from taskd.client.curves import PAUSE_S, is_being_read
+from taskd.client.client import BaseClient, Client, Handle
+from taskd.client.curves import PAUSE_S, is_still_scanning
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.cut_through import prefetch_results
-from taskd.client.files.packer import names_files
+from taskd.client.files.packer import references_files
 from taskd.client.files.retry import retry_task
-from taskd.client.ids import whole_id
-from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, Json
-from taskd.client.result_table import row_of
-from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
+from taskd.client.ids import parse_full_id
+from taskd.client.request import NO_DEADLINE, RESPONSE_S_MIN, Deadline, HttpRequest, Json
+from taskd.client.responses import Result, decode_output, decode_schedule
+from taskd.client.result_table import make_row
+from taskd.client.results import DoneAndPending, MapWindow, TaskReference, cached_final_result
 from taskd.client.schedules import Scheduled, Times
-from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
+from taskd.client.submission import ArrayOptions, HttpOptions, Options, chunk_ids
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
-from taskd.util.formats.values import rate_per_s
+from taskd.util.formats.values import parse_rate_per_s
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):
@@ -63,19 +63,21 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def outcome(self, timeout: float | None = None) -> Result:
         """See `Handle.outcome`."""
         if not await self.wait(timeout):
-            why = ""
+            detail = ""
             if timeout:
                 with suppress(TaskdError, TimeoutError):
-                    call = endpoints.explain(self.id)
-                    found = answers.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
-                    why = f": it is {found.state}: {found.text}"
-            raise TimeoutError(f"task {short_id(self.id)} did not finish in time{why}")
+                    request = endpoints.explain(self.id)
+                    explanation = responses.decode_explanation(
+                        await self._client.transport.request(request, Deadline(RESPONSE_S_MIN))
+                    )
+                    detail = f": it is {explanation.state}: {explanation.text}"
+            raise TimeoutError(f"task {short_id(self.id)} did not finish in time{detail}")
         assert self.known_result is not None
         return self.known_result
 
     async def wait(self, timeout: float | None = None) -> bool:
         """See `Handle.wait`."""
-        if final_result(self) is None:
+        if cached_final_result(self) is None:
             try:
                 async for _ in self._client.as_completed([self], timeout):
                     pass
@@ -85,16 +87,16 @@ class AsyncHandle(TaskReference["AsyncClient"]):
 
     async def done(self) -> bool:
         """See `Handle.done`."""
-        return final_result(self) is not None or (await self.info()).is_finished
+        return cached_final_result(self) is not None or (await self.info()).is_finished
 
     async def state(self) -> str:
         """See `Handle.state`."""
-        known = final_result(self)
+        known = cached_final_result(self)
         return known.state if known is not None else (await self.info()).state
 
     async def info(self) -> TaskDetail:
         """See `Handle.info`."""
-        return answers.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
+        return responses.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
 
     async def cancel(self) -> bool:
         """See `Handle.cancel`."""
@@ -121,17 +123,17 @@ class AsyncHandle(TaskReference["AsyncClient"]):
 
     async def leftover_files(self) -> dict[str, int]:
         """See `Handle.leftover_files`."""
-        listing = answers.decode_listing(await self._client.transport.request(endpoints.directory(self.id)))
+        listing = responses.decode_listing(await self._client.transport.request(endpoints.directory(self.id)))
         return {file.name: file.bytes for file in listing.files}
 
     async def clean(self) -> bool:
         """See `Handle.clean`."""
-        cleaned = answers.decode_cleaned(await self._client.transport.request(endpoints.clean({"ids": [self.id]})))
+        cleaned = responses.decode_cleaned(await self._client.transport.request(endpoints.clean({"ids": [self.id]})))
         return not (cleaned.in_use or cleaned.unreachable)
 
     async def explain(self) -> Explanation:
         """See `Handle.explain`."""
-        return answers.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
+        return responses.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
 
     async def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """See `Handle.output`."""
@@ -161,29 +163,29 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             NoDaemon: No daemon is responding.
         """
         async for line in self._client.transport.lines(endpoints.results(self.id)):
-            yield answers.decode_result(line)
+            yield responses.decode_result(line)
 
     async def table(self) -> list[dict[str, Any]]:
         """See `Handle.table`."""
-        return [row_of(result) async for result in self.results()]
+        return [make_row(result) async for result in self.results()]
 
     async def curves(self) -> list[TaskCurves]:
         """See `Handle.curves`."""
-        before: list[TaskCurves] = []
+        previous: list[TaskCurves] = []
         while True:
             lines = self._client.transport.lines(endpoints.curves(self.id))
-            found = [answers.decode_curves(line) async for line in lines]
-            if not is_being_read(before, found):
-                return found
-            before = found
+            current = [responses.decode_curves(line) async for line in lines]
+            if not is_still_scanning(previous, current):
+                return current
+            previous = current
             await asyncio.sleep(PAUSE_S)
 
     async def failed(self) -> AsyncIterator[Result]:
         """See `Handle.failed`."""
         await self.wait()
-        async for entry in self.results():
-            if not entry.is_success:
-                yield entry
+        async for array_task in self.results():
+            if not array_task.is_success:
+                yield array_task
 
     async def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
@@ -191,17 +193,17 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         """See `Handle.fetch`."""
         files = self._client.files
 
-        def on_news(_: str, progress: Json) -> None:
+        def on_progress(_: str, progress: Json) -> None:
             asyncio.get_running_loop().run_in_executor(None, prefetch_results, files.api, progress)
 
-        if final_result(self) is None:
-            window = MapWindow(groups_of([self.id], None if patterns else on_news), is_ordered=False)
-            results = AsyncResultMultiplexer(self._client.transport, window, ENDLESS).results()
+        if cached_final_result(self) is None:
+            window = MapWindow(chunk_ids([self.id], None if patterns else on_progress), is_ordered=False)
+            results = AsyncResultMultiplexer(self._client.transport, window, NO_DEADLINE).results()
             (self.known_result,) = [result async for result in results]
         return await asyncio.to_thread(files.fetch, self.id, directory, patterns, force=force)
 
 
-class AsyncClient(AnyClient[AsyncTransport]):
+class AsyncClient(BaseClient[AsyncTransport]):
     """A client of a taskd daemon for asyncio, with the same methods as Client. Use it from one event loop.
 
     Example:
@@ -242,16 +244,16 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> AsyncHandle:
         """See `Client.submit`."""
         options = self.with_options(after=after)._options if after else self._options
-        return await self._submit(submission.head(submission.task_type(task), options), params)
+        return await self._submit(submission.encode_head(submission.task_type(task), options), params)
 
     async def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> AsyncHandle:
         """See `Client.submit_command`."""
-        named = await self._named(submission.checked(options), command)
-        return await self._submit(submission.command(command, named), has_files=names_files(named))
+        resolved = await self._resolve_files(submission.validate_options(options), command)
+        return await self._submit(submission.command_head(command, resolved), has_files=references_files(resolved))
 
     async def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> AsyncHandle:
         """See `Client.submit_http`."""
-        return await self._submit(submission.http(url, params, self._options, options))
+        return await self._submit(submission.http_head(url, params, self._options, options))
 
     async def array(self, task: object, /, **options: Unpack[ArrayOptions]) -> AsyncHandle:
         """Submit a job array: one task with one handle, which runs a handler or a command many times.
@@ -278,8 +280,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         command = task if isinstance(task, list | tuple) else ()
         fields = submission.array_fields(task, self._options, options)
-        named = await self._named(fields, command, is_array=True)
-        return await self._submit(submission.array(task, named), has_files=names_files(named))
+        resolved = await self._resolve_files(fields, command, is_array=True)
+        return await self._submit(submission.array_head(task, resolved), has_files=references_files(resolved))
 
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[ScheduleView]]:
         """Prepare a schedule, which submits a task periodically. This method sends no request.
@@ -295,8 +297,8 @@ class AsyncClient(AnyClient[AsyncTransport]):
             An object whose `submit` or `submit_command` creates the schedule.
         """
 
-        async def submit(call: HttpRequest) -> ScheduleView:
-            return decode_schedule(await asyncio.to_thread(self.files.submit, call))
+        async def submit(request: HttpRequest) -> ScheduleView:
+            return decode_schedule(await asyncio.to_thread(self.files.submit, request))
 
         return Scheduled(name, times, self._options, self.files, submit)
 
@@ -324,15 +326,15 @@ class AsyncClient(AnyClient[AsyncTransport]):
         yield batch
         body = batch._batch.close()
         if batch._batch.tasks:
-            batch._batch.on_accepted(await self._send_submission(body, self.files.packer.has_named_files))
+            batch._batch.on_accepted(await self._send_submission(body, self.files.packer.has_files))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
         """See `Client.submit_many`."""
-        head = submission.head(submission.task_type(task), self._options)
+        head = submission.encode_head(submission.task_type(task), self._options)
         if self._batch.is_open:
             return [await self._submit(head, item) for item in params]
         handles = []
-        for chunk in submission.chunks(head, params):
+        for chunk in submission.make_chunks(head, params):
             assert chunk.body is not None
             await self.transport.request(endpoints.submit(chunk.body))
             handles += [AsyncHandle(self, task_id) for task_id in chunk.ids]
@@ -376,7 +378,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             NoDaemon: No daemon is responding.
         """
         head = submission.map_head(task, self._options, chunk)
-        window = MapWindow(submission.chunks(head, params, chunk), ordered)
+        window = MapWindow(submission.make_chunks(head, params, chunk), ordered)
         async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
             async for result in results:
                 yield (result.exception() or result.result) if return_exceptions else result.value()
@@ -385,16 +387,16 @@ class AsyncClient(AnyClient[AsyncTransport]):
         self, head: bytes, params: Mapping[str, Any] | None = None, *, has_files: bool = False
     ) -> AsyncHandle:
         """Submit one task, or add it to the open batch. `head` is its JSON from `submission.head`."""
-        task_id, body = submission.one(head, params)
+        task_id, body = submission.encode_task(head, params)
         handle = AsyncHandle(self, task_id)
         if self._batch.is_open:
             self._batch.tasks[handle] = body
         else:
-            answer = await self._send_submission(body, has_files)
-            (handle.id,) = answers.decode_acted(answer).ids  # The leader assigns array IDs.
+            response = await self._send_submission(body, has_files)
+            (handle.id,) = responses.decode_affected(response).ids  # The leader assigns array IDs.
         return handle
 
-    async def _named(
+    async def _resolve_files(
         self, options: Mapping[str, Any], command: Sequence[object] | str, *, is_array: bool = False
     ) -> Mapping[str, Any]:
         """Merge these options with the client's, and replace files and a large input with archive names."""
@@ -405,10 +407,10 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     async def _send_submission(self, body: bytes, has_files: bool) -> bytes:
         """Send encoded tasks and return the response. With files this runs in a thread, because uploads block."""
-        call = endpoints.submit(body)
+        request = endpoints.submit(body)
         if has_files:
-            return await asyncio.to_thread(self.files.submit, call)
-        return await self.transport.request(call)
+            return await asyncio.to_thread(self.files.submit, request)
+        return await self.transport.request(request)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
@@ -418,7 +420,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         with suppress(TimeoutError):  # The others are still pending.
             async for _ in self.as_completed(handles, timeout):
                 pass
-        return DoneAndPending.of(handles)
+        return DoneAndPending.partition(handles)
 
     async def as_completed(
         self, handles: Iterable[AsyncHandle], timeout: float | None = None
@@ -439,11 +441,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """
         by_id: dict[str, list[AsyncHandle]] = {}
         for handle in handles:
-            if final_result(handle) is not None:
+            if cached_final_result(handle) is not None:
                 yield handle
             else:
                 by_id.setdefault(handle.id, []).append(handle)
-        window = MapWindow(groups_of(by_id), is_ordered=False)
+        window = MapWindow(chunk_ids(by_id), is_ordered=False)
         async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
             async for result in results:
                 for handle in by_id[result.id]:
@@ -454,7 +456,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     async def handle(self, task_id: str) -> AsyncHandle:
         """See `Client.handle`."""
-        return await self.find(whole_id(task_id))
+        return await self.find(parse_full_id(task_id))
 
     async def find(self, reference: str) -> AsyncHandle:
         """See `Client.find`."""
@@ -464,7 +466,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """See `Client.tasks`."""
         cursor: str | None = ""
         while cursor is not None:
-            page = answers.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = responses.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             for task in page.tasks:
                 yield task
             cursor = page.cursor
@@ -472,14 +474,14 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def cancel(self, handles: Iterable[AsyncHandle | str]) -> int:
         """See `Client.cancel`."""
         cancelled = 0
-        for group in groups_of(whole_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
-            answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(answers.decode_acted(answer).ids)
+        for group in chunk_ids(parse_full_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
+            response = await self.transport.request(endpoints.cancel({"ids": group.ids}))
+            cancelled += len(responses.decode_affected(response).ids)
         return cancelled
 
     async def nodes(self) -> list[NodeView]:
         """See `Client.nodes`."""
-        return answers.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
+        return responses.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
 
     async def usage(
         self,
@@ -489,11 +491,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
         by: Literal["user", "queue", "machine"] = "user",
     ) -> UsageReport:
         """See `Client.usage`."""
-        return answers.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
+        return responses.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
 
     async def queues(self) -> list[QueueView]:
         """See `Client.queues`."""
-        return answers.decode_queues(await self.transport.request(endpoints.queues())).queues
+        return responses.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
         self,
@@ -506,20 +508,22 @@ class AsyncClient(AnyClient[AsyncTransport]):
         priority: int | UnsetType = UNSET,
     ) -> QueueView:
         """See `Client.set_queue`."""
-        changes = QueueRequest(max_concurrent, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
-        return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
+        changes = QueueRequest(
+            max_concurrent, parse_rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority
+        )
+        return responses.decode_queue(await self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     async def cluster(self) -> ClusterView:
         """See `Client.cluster`."""
-        return answers.decode_cluster(await self.transport.request(endpoints.cluster()))
+        return responses.decode_cluster(await self.transport.request(endpoints.cluster()))
 
     async def handlers(self) -> list[HandlerView]:
         """See `Client.handlers`."""
-        return answers.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
+        return responses.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
 
     async def services(self) -> ServiceList:
         """See `Client.services`."""
-        return answers.decode_services(await self.transport.request(endpoints.services()))
+        return responses.decode_services(await self.transport.request(endpoints.services()))
 
 
 def _copy_docstrings(blocking: type, asynchronous: type) -> None:

@@ -7,10 +7,10 @@ import time
 from collections.abc import AsyncGenerator
 
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_wait_line
 from taskd.client.async_transport import AsyncStream, AsyncTransport
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
+from taskd.client.request import DELAY_FIRST_S, OVERLOADED_DELAY_S, Deadline, RetryBudget
+from taskd.client.responses import Result, decode_wait_line
 from taskd.client.result_stream import ResultReader
 from taskd.client.results import MapWindow
 
@@ -25,14 +25,15 @@ class AsyncResultMultiplexer:
         self._readers: set[asyncio.Task[None]] = set()
         # Results, and finished readers.
         self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()
-        self._refused_readers = 0  # the number of readers that are waiting because the daemon is overloaded
+        self._rejected_readers = 0  # the number of readers that are waiting because the daemon is overloaded
         self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
         """Yield the results in the window's order. Raises TimeoutError."""
         try:
             while True:
-                while not self._refused_readers and self._window.has_capacity:  # Submit tasks until the window is full.
+                # Submit tasks until the window is full.
+                while not self._rejected_readers and self._window.has_capacity:
                     if (chunk := self._window.next_chunk()) is not None:
                         reader = asyncio.create_task(self._read(ResultReader(chunk, decode_wait_line)))
                         reader.add_done_callback(self._arrived.put_nowait)
@@ -58,28 +59,29 @@ class AsyncResultMultiplexer:
             stream = await self._open(reader)
             try:
                 while reader.pending_ids:
-                    async with asyncio.timeout(reader.silence_s(self._deadline)):
+                    async with asyncio.timeout(reader.read_timeout_s(self._deadline)):
                         data = await stream.read()
                     results = reader.feed(data)
                     if reader.has_progressed:
-                        retry_budget.restore()
+                        retry_budget.reset()
                     if not reader.pending_ids:
                         await stream.finish()
                     if results:
-                        self._overload_retry_budget.restore()
+                        self._overload_retry_budget.reset()
                         self._arrived.put_nowait(results)
                     elif not data:
                         break
             except TimeoutError:
-                self._deadline.left_s()  # Raises TimeoutError, unless the timeout was only one step of a long wait.
+                # Raises TimeoutError, unless the timeout was only one step of a long wait.
+                self._deadline.remaining_s()
                 continue
             except (ConnectionLost, ApiError) as error:
-                await asyncio.sleep(retry_budget.pause_s(error, self._deadline))
+                await asyncio.sleep(retry_budget.delay_or_raise(error, self._deadline))
                 continue
             finally:
                 stream.close()
             if reader.pending_ids:
-                await self._pause_after_early_end(reader)
+                await self._back_off_after_early_close(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
         """Send a reader's next request, retrying while the daemon rejects it as overloaded.
@@ -89,28 +91,28 @@ class AsyncResultMultiplexer:
         """
         while True:
             try:
-                return await self._transport.open(reader.next_call(self._deadline), self._deadline)
+                return await self._transport.open(reader.next_request(self._deadline), self._deadline)
             except ApiError as error:
                 if error.code != "overloaded":
                     raise
-                self._refused_readers += 1
+                self._rejected_readers += 1
                 try:
-                    delay_s: float | None = FULL_DELAY_S
-                    if self._refused_readers == len(self._readers):
+                    delay_s: float | None = OVERLOADED_DELAY_S
+                    if self._rejected_readers == len(self._readers):
                         delay_s = self._overload_retry_budget.next_delay_s(time.monotonic())
                     if delay_s is None:
                         raise
-                    await asyncio.sleep(self._deadline.pause_s(delay_s))
+                    await asyncio.sleep(self._deadline.cap_delay_s(delay_s))
                 finally:
-                    self._refused_readers -= 1
+                    self._rejected_readers -= 1
 
-    async def _pause_after_early_end(self, reader: ResultReader[Result]) -> None:
+    async def _back_off_after_early_close(self, reader: ResultReader[Result]) -> None:
         """Prepare to retry after a response closed with results missing.
 
         Either the daemon's wait expired, or a task does not exist, which raises ApiError.
         """
-        self._deadline.left_s()  # Raises TimeoutError if the deadline has passed.
+        self._deadline.remaining_s()  # Raises TimeoutError if the deadline has passed.
         if not reader.has_progressed:
-            call = endpoints.task(next(iter(reader.pending_ids)))
-            await self._transport.request(call, self._deadline)  # Raises if the task does not exist.
-            await asyncio.sleep(self._deadline.pause_s(DELAY_FIRST_S))
+            request = endpoints.task(next(iter(reader.pending_ids)))
+            await self._transport.request(request, self._deadline)  # Raises if the task does not exist.
+            await asyncio.sleep(self._deadline.cap_delay_s(DELAY_FIRST_S))

@@ -14,25 +14,25 @@ from yarl import URL
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.request import (
-    ANSWER_S,
-    CALLS_MAX,
-    CLOSED,
-    ENDLESS,
+    CLOSED_MESSAGE,
+    CONCURRENT_REQUESTS_MAX,
     ERROR_BYTES_MAX,
     FINISH_S,
+    NO_DEADLINE,
+    RESPONSE_S_MIN,
     TIMEOUT_S,
     Deadline,
     HttpRequest,
     LineSplitter,
     RetryBudget,
-    error_from,
+    parse_error,
 )
-from taskd.client.transport import AnyTransport
+from taskd.client.transport import BaseTransport
 from taskd.version import VERSION
 
 WHOLE_BODY_BYTES_MAX = 1 << 20  # A larger body is sent in chunks, so that it does not block the event loop.
 
-Answer = TypeVar("Answer")
+ResponseT = TypeVar("ResponseT")
 
 
 class AsyncStream:
@@ -40,7 +40,7 @@ class AsyncStream:
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
-        self._is_cut_off = False
+        self._is_aborted = False
 
     async def read(self) -> bytes:
         """Return the next chunk of the body; empty at EOF.
@@ -50,8 +50,8 @@ class AsyncStream:
         try:
             return await self._response.content.readany()
         except aiohttp.ClientError as error:
-            if self._is_cut_off:
-                raise ValueError(CLOSED) from None
+            if self._is_aborted:
+                raise ValueError(CLOSED_MESSAGE) from None
             raise ConnectionLost() from error
 
     async def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
@@ -59,10 +59,10 @@ class AsyncStream:
         body = bytearray()
         while len(body) < bytes_max:
             async with asyncio.timeout(timeout_s):
-                part = await self.read()
-            if not part:
+                chunk = await self.read()
+            if not chunk:
                 break
-            body += part
+            body += chunk
         return bytes(body)
 
     async def finish(self) -> None:
@@ -78,10 +78,10 @@ class AsyncStream:
         """Stop reading."""
         self._response.close()
 
-    def cut_off(self) -> None:
+    def abort(self) -> None:
         """Stop reading because the client was closed. A fully received body can still be read."""
         if not self._response.closed:
-            self._is_cut_off = True
+            self._is_aborted = True
             self._response.close()
 
 
@@ -101,7 +101,7 @@ class _Fingerprint(aiohttp.Fingerprint):
             raise
 
 
-class AsyncTransport(AnyTransport):
+class AsyncTransport(BaseTransport):
     """Sends requests to one daemon, from one event loop. See Transport for the arguments."""
 
     def __init__(
@@ -111,40 +111,40 @@ class AsyncTransport(AnyTransport):
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._streams: weakref.WeakSet[AsyncStream] = weakref.WeakSet()
         # Streams take no slot: they can be long-lived, and would block requests.
-        self._request_slots = asyncio.Semaphore(CALLS_MAX)
+        self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
-    async def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
+    async def request(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> bytes:
         """Send a request and return the response body.
 
         Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, or TimeoutError once the deadline, which all attempts
         share, has passed.
         """
 
-        async def attempt(call: HttpRequest) -> bytes:
-            async with asyncio.timeout(deadline.silence_s(ANSWER_S)):
+        async def attempt(request: HttpRequest) -> bytes:
+            async with asyncio.timeout(deadline.read_timeout_s(RESPONSE_S_MIN)):
                 await self._request_slots.acquire()
             try:
-                return await self._read_all(deadline.bounded(call))
+                return await self._read_all(deadline.limit_timeout(request))
             finally:
                 self._request_slots.release()
 
-        return await self._with_retries(call, deadline, attempt)
+        return await self._with_retries(request, deadline, attempt)
 
-    async def _read_all(self, call: HttpRequest) -> bytes:
-        stream = await self._open(call)
+    async def _read_all(self, request: HttpRequest) -> bytes:
+        stream = await self._open(request)
         try:
-            return await stream.read_all(call.timeout_s)
+            return await stream.read_all(request.timeout_s)
         finally:
             stream.close()
 
-    async def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> AsyncStream:
+    async def open(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> AsyncStream:
         """Return the response as a stream as soon as its headers arrive. Raises the same errors as `request`."""
-        return await self._with_retries(call, deadline, self._open)
+        return await self._with_retries(request, deadline, self._open)
 
-    async def lines(self, call: HttpRequest) -> AsyncIterator[bytes]:
+    async def lines(self, request: HttpRequest) -> AsyncIterator[bytes]:
         """Yield the lines of a response as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
-        stream = await self.open(call)
+        stream = await self.open(request)
         try:
             while data := await stream.read():
                 for line in lines.feed(data):
@@ -156,7 +156,7 @@ class AsyncTransport(AnyTransport):
         """Close all connections, including open streams. Later requests raise ValueError."""
         self._is_closed = True
         for stream in list(self._streams):
-            stream.cut_off()
+            stream.abort()
         for session in self._sessions.values():
             await session.close()
 
@@ -167,40 +167,40 @@ class AsyncTransport(AnyTransport):
                 session.connector.close().__await__()  # It closes immediately; the await only avoids a warning.
 
     async def _with_retries(
-        self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[Answer]]
-    ) -> Answer:
+        self, request: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[ResponseT]]
+    ) -> ResponseT:
         """Await `attempt`, retrying after transient errors until `retry_timeout_s` or the deadline expires."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
-                return await attempt(deadline.bounded(call))
+                return await attempt(deadline.limit_timeout(request))
             except TimeoutError:
-                raise self._timeout_error(call, deadline) from None
+                raise self._timeout_error(request, deadline) from None
             except (ApiError, NoDaemon) as error:
-                pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
+                pause_s = retry_budget.delay_or_raise(error, deadline, request.is_repeatable, self._has_responded)
             await asyncio.sleep(pause_s)
 
-    async def _open(self, call: HttpRequest) -> AsyncStream:
+    async def _open(self, request: HttpRequest) -> AsyncStream:
         """Send a request and return its response. Only an idempotent request may reuse an idle connection."""
-        if call.is_repeatable:
+        if request.is_repeatable:
             try:
-                return await self._exchange(call, may_reuse=True)
+                return await self._exchange(request, may_reuse=True)
             except ConnectionLost:
                 # The idle connection may have been closed unnoticed. A new one shows whether the daemon is running.
                 pass
-        return await self._exchange(call, may_reuse=False)
+        return await self._exchange(request, may_reuse=False)
 
-    async def _exchange(self, call: HttpRequest, *, may_reuse: bool) -> AsyncStream:
+    async def _exchange(self, request: HttpRequest, *, may_reuse: bool) -> AsyncStream:
         """Send a request and read the response headers."""
-        body = call.body if len(call.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(call.body)
-        async with asyncio.timeout(call.timeout_s):
-            response = await self._send(call.method, call.target, body or None, may_reuse=may_reuse)
-        self._has_answered = True
+        body = request.body if len(request.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(request.body)
+        async with asyncio.timeout(request.timeout_s):
+            response = await self._send(request.method, request.target, body or None, may_reuse=may_reuse)
+        self._has_responded = True
         stream = AsyncStream(response)
         self._streams.add(stream)
         if response.status >= 400:
             try:
-                raise error_from(response.status, await stream.read_all(call.timeout_s, ERROR_BYTES_MAX))
+                raise parse_error(response.status, await stream.read_all(request.timeout_s, ERROR_BYTES_MAX))
             finally:
                 stream.close()
         return stream
@@ -226,7 +226,7 @@ class AsyncTransport(AnyTransport):
     ) -> aiohttp.ClientResponse:
         """Make one request with aiohttp, and translate its errors. Without `may_reuse`, it gets a new connection."""
         if self._is_closed:
-            raise ValueError(CLOSED)
+            raise ValueError(CLOSED_MESSAGE)
         session = self._session(may_reuse)
         try:
             return await session.request(
@@ -241,7 +241,7 @@ class AsyncTransport(AnyTransport):
             raise
         except aiohttp.ClientError as error:
             if self._is_closed:  # The client was closed during the request.
-                raise ValueError(CLOSED) from None
+                raise ValueError(CLOSED_MESSAGE) from None
             raise self._translate_error(error) from error
 
     def _session(self, may_reuse: bool) -> aiohttp.ClientSession:
@@ -274,9 +274,9 @@ class AsyncTransport(AnyTransport):
         """Convert an aiohttp error to a taskd error."""
         cause = error.__cause__
         if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause, OSError):
-            return self._connect_error(cause) if self._remote is None else self._remote.missing(cause)
+            return self._connect_error(cause) if self._remote is None else self._remote.connect_error(cause)
         if isinstance(error, aiohttp.ServerFingerprintMismatch) and self._remote is not None:
-            return self._remote.mismatch()
+            return self._remote.fingerprint_error()
         if isinstance(error, aiohttp.ClientResponseError):
             return ProtocolError(f"the server at that address does not speak HTTP: {error.message}")
         return ConnectionLost()

@@ -12,22 +12,22 @@ from typing import Any, Generic, Literal, Self, TypeVar, Unpack
 
 from msgspec import UNSET, UnsetType, to_builtins
 
-from taskd.client import answers, endpoints, submission
-from taskd.client.answers import Result, decode_output, decode_schedule
+from taskd.client import endpoints, responses, submission
 from taskd.client.arrays import short_id
-from taskd.client.curves import PAUSE_S, is_being_read
+from taskd.client.curves import PAUSE_S, is_still_scanning
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files.cut_through import prefetch_results
 from taskd.client.files.retry import retry_task
 from taskd.client.files.task_files import TaskFiles
-from taskd.client.ids import whole_id
-from taskd.client.request import ANSWER_S, ENDLESS, RETRY_TIMEOUT_S, Deadline, HttpRequest, Json
-from taskd.client.result_table import row_of
-from taskd.client.results import DoneAndPending, MapWindow, TaskReference, final_result
+from taskd.client.ids import parse_full_id
+from taskd.client.request import NO_DEADLINE, RESPONSE_S_MIN, RETRY_TIMEOUT_S, Deadline, HttpRequest, Json
+from taskd.client.responses import Result, decode_output, decode_schedule
+from taskd.client.result_table import make_row
+from taskd.client.results import DoneAndPending, MapWindow, TaskReference, cached_final_result
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultMultiplexer
-from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
+from taskd.client.submission import ArrayOptions, HttpOptions, Options, chunk_ids
 from taskd.client.transport import Transport
 from taskd.schema.cluster import ClusterView, HandlerView, NodeView, QueueRequest, QueueView
 from taskd.schema.curves import TaskCurves
@@ -35,7 +35,7 @@ from taskd.schema.schedules import ScheduleView
 from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
-from taskd.util.formats.values import rate_per_s
+from taskd.util.formats.values import parse_rate_per_s
 
 _Transport = TypeVar("_Transport")
 
@@ -104,13 +104,15 @@ class Handle(TaskReference["Client"]):
             NoDaemon: No daemon is responding.
         """
         if not self.wait(timeout):
-            why = ""
+            detail = ""
             if timeout:
                 with suppress(TaskdError, TimeoutError):
-                    call = endpoints.explain(self.id)
-                    found = answers.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
-                    why = f": it is {found.state}: {found.text}"
-            raise TimeoutError(f"task {short_id(self.id)} did not finish in time{why}")
+                    request = endpoints.explain(self.id)
+                    explanation = responses.decode_explanation(
+                        self._client.transport.request(request, Deadline(RESPONSE_S_MIN))
+                    )
+                    detail = f": it is {explanation.state}: {explanation.text}"
+            raise TimeoutError(f"task {short_id(self.id)} did not finish in time{detail}")
         assert self.known_result is not None
         return self.known_result
 
@@ -127,7 +129,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        if final_result(self) is None:
+        if cached_final_result(self) is None:
             try:
                 for _ in self._client.as_completed([self], timeout):
                     pass
@@ -145,7 +147,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return final_result(self) is not None or self.info().is_finished
+        return cached_final_result(self) is not None or self.info().is_finished
 
     @property
     def state(self) -> str:
@@ -158,7 +160,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        known = final_result(self)
+        known = cached_final_result(self)
         return known.state if known is not None else self.info().state
 
     def info(self) -> TaskDetail:
@@ -171,7 +173,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_detail(self._client.transport.request(endpoints.task(self.id)))
+        return responses.decode_detail(self._client.transport.request(endpoints.task(self.id)))
 
     def cancel(self) -> bool:
         """Cancel the task, whether it is waiting or running. A running task may need its `grace` period to stop.
@@ -183,7 +185,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return bool(answers.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
+        return bool(responses.decode_affected(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
     def retry(
         self,
@@ -237,7 +239,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
+        return responses.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
 
     def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """Get the output that the task has written so far.
@@ -266,8 +268,8 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding, or the connection broke during the iteration.
         """
-        call = endpoints.output(self.id, "both", follow=True)
-        return map(decode_output, self._client.transport.lines(call))
+        request = endpoints.output(self.id, "both", follow=True)
+        return map(decode_output, self._client.transport.lines(request))
 
     def results(self) -> Iterator[Result]:
         """List the tasks of an array, without waiting for them.
@@ -280,7 +282,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return map(answers.decode_result, self._client.transport.lines(endpoints.results(self.id)))
+        return map(responses.decode_result, self._client.transport.lines(endpoints.results(self.id)))
 
     def table(self) -> list[dict[str, Any]]:
         """List the tasks of an array as rows, without waiting for them. `pandas.DataFrame` takes this list.
@@ -295,7 +297,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return [row_of(result) for result in self.results()]
+        return [make_row(result) for result in self.results()]
 
     def curves(self) -> list[TaskCurves]:
         """Get the metrics that a command has printed so far, such as `loss=0.31`, over its steps or epochs.
@@ -311,12 +313,14 @@ class Handle(TaskReference["Client"]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        before: list[TaskCurves] = []
+        previous: list[TaskCurves] = []
         while True:
-            found = [answers.decode_curves(line) for line in self._client.transport.lines(endpoints.curves(self.id))]
-            if not is_being_read(before, found):
-                return found
-            before = found
+            current = [
+                responses.decode_curves(line) for line in self._client.transport.lines(endpoints.curves(self.id))
+            ]
+            if not is_still_scanning(previous, current):
+                return current
+            previous = current
             time.sleep(PAUSE_S)
 
     def failed(self) -> Iterator[Result]:
@@ -330,9 +334,9 @@ class Handle(TaskReference["Client"]):
             NoDaemon: No daemon is responding.
         """
         self.wait()
-        for entry in self.results():
-            if not entry.is_success:
-                yield entry
+        for array_task in self.results():
+            if not array_task.is_success:
+                yield array_task
 
     def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
@@ -362,12 +366,12 @@ class Handle(TaskReference["Client"]):
         """
         transport = self._client.transport
 
-        def on_news(_: str, progress: Json) -> None:
+        def on_progress(_: str, progress: Json) -> None:
             prefetch_results(transport, progress)
 
-        if final_result(self) is None:
-            window = MapWindow(groups_of([self.id], None if patterns else on_news), is_ordered=False)
-            (self.known_result,) = ResultMultiplexer(transport, window, ENDLESS).results()
+        if cached_final_result(self) is None:
+            window = MapWindow(chunk_ids([self.id], None if patterns else on_progress), is_ordered=False)
+            (self.known_result,) = ResultMultiplexer(transport, window, NO_DEADLINE).results()
         return self._client.files.fetch(self.id, directory, patterns, force=force)
 
     def leftover_files(self) -> dict[str, int]:
@@ -380,7 +384,7 @@ class Handle(TaskReference["Client"]):
             ApiError: The worker has no such directory (code "directory_gone") or is offline ("worker_unreachable").
             NoDaemon: No daemon is responding.
         """
-        listing = answers.decode_listing(self._client.transport.request(endpoints.directory(self.id)))
+        listing = responses.decode_listing(self._client.transport.request(endpoints.directory(self.id)))
         return {file.name: file.bytes for file in listing.files}
 
     def clean(self) -> bool:
@@ -394,11 +398,11 @@ class Handle(TaskReference["Client"]):
             ApiError: The task has not finished, or belongs to another user.
             NoDaemon: No daemon is responding.
         """
-        cleaned = answers.decode_cleaned(self._client.transport.request(endpoints.clean({"ids": [self.id]})))
+        cleaned = responses.decode_cleaned(self._client.transport.request(endpoints.clean({"ids": [self.id]})))
         return not (cleaned.in_use or cleaned.unreachable)
 
 
-class AnyClient(Generic[_Transport]):
+class BaseClient(Generic[_Transport]):
     """The state shared by Client and AsyncClient: connections, and default task options."""
 
     _transport_class: Callable[..., _Transport]
@@ -411,7 +415,7 @@ class AnyClient(Generic[_Transport]):
         retry_timeout: float = RETRY_TIMEOUT_S,
         **options: Unpack[Options],
     ) -> None:
-        self._options = submission.checked(options)
+        self._options = submission.validate_options(options)
         self._batch = submission.Batch()
         path = None if socket is None else os.fspath(socket)
         access = None if access is None else os.fspath(access)
@@ -437,12 +441,12 @@ class AnyClient(Generic[_Transport]):
         Raises:
             TypeError: An option is unknown.
         """
-        other = copy(self)
-        other._options = {**self._options, **submission.checked(options)}
-        return other
+        clone = copy(self)
+        clone._options = {**self._options, **submission.validate_options(options)}
+        return clone
 
 
-class Client(AnyClient[Transport]):
+class Client(BaseClient[Transport]):
     """A blocking client of a taskd daemon, over its Unix socket or HTTPS. Threads can share one client.
 
     Example:
@@ -500,7 +504,7 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon is responding.
         """
         options = self.with_options(after=after)._options if after else self._options
-        return self._submit(submission.head(submission.task_type(task), options), params)
+        return self._submit(submission.encode_head(submission.task_type(task), options), params)
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Handle:
         """Submit a command. When this returns, the task is on the scheduler's disk.
@@ -522,8 +526,8 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        all_options = {**self._options, **submission.checked(options)}
-        return self._submit(submission.command(command, self.files.named(all_options, command=command)))
+        all_options = {**self._options, **submission.validate_options(options)}
+        return self._submit(submission.command_head(command, self.files.named(all_options, command=command)))
 
     def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> Handle:
         """Submit a call of an HTTP service. The JSON of the response is the result of the task.
@@ -543,7 +547,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return self._submit(submission.http(url, params, self._options, options))
+        return self._submit(submission.http_head(url, params, self._options, options))
 
     def array(self, task: object, /, **options: Unpack[ArrayOptions]) -> Handle:
         """Submit a job array: one task with one handle, which runs a handler or a command many times.
@@ -570,7 +574,7 @@ class Client(AnyClient[Transport]):
         """
         command = task if isinstance(task, list | tuple) else ()
         fields = submission.array_fields(task, self._options, options)
-        return self._submit(submission.array(task, self.files.named(fields, command=command, is_array=True)))
+        return self._submit(submission.array_head(task, self.files.named(fields, command=command, is_array=True)))
 
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[ScheduleView]:
         """Prepare a schedule, which submits a task periodically. This method sends no request.
@@ -586,8 +590,8 @@ class Client(AnyClient[Transport]):
             An object whose `submit` or `submit_command` creates the schedule.
         """
 
-        def submit(call: HttpRequest) -> ScheduleView:
-            return decode_schedule(self.files.submit(call))
+        def submit(request: HttpRequest) -> ScheduleView:
+            return decode_schedule(self.files.submit(request))
 
         return Scheduled(name, times, self._options, self.files, submit)
 
@@ -635,11 +639,11 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        head = submission.head(submission.task_type(task), self._options)
+        head = submission.encode_head(submission.task_type(task), self._options)
         if self._batch.is_open:
             return [self._submit(head, item) for item in params]
         handles = []
-        for chunk in submission.chunks(head, params):
+        for chunk in submission.make_chunks(head, params):
             assert chunk.body is not None
             self.transport.request(endpoints.submit(chunk.body))
             handles += [Handle(self, task_id) for task_id in chunk.ids]
@@ -683,20 +687,20 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon is responding.
         """
         head = submission.map_head(task, self._options, chunk)
-        window = MapWindow(submission.chunks(head, params, chunk), ordered)
+        window = MapWindow(submission.make_chunks(head, params, chunk), ordered)
         multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
         multiplexer.fill()
-        return _values(multiplexer, return_exceptions)
+        return _map_values(multiplexer, return_exceptions)
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
         """Submit one task, or add it to the open batch. `head` is its JSON from `submission.head`."""
-        task_id, body = submission.one(head, params)
+        task_id, body = submission.encode_task(head, params)
         handle = Handle(self, task_id)
         if self._batch.is_open:
             self._batch.tasks[handle] = body
         else:
-            answer = self.files.submit(endpoints.submit(body))
-            (handle.id,) = answers.decode_acted(answer).ids  # The leader assigns array IDs.
+            response = self.files.submit(endpoints.submit(body))
+            (handle.id,) = responses.decode_affected(response).ids  # The leader assigns array IDs.
         return handle
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
@@ -719,7 +723,7 @@ class Client(AnyClient[Transport]):
         with suppress(TimeoutError):  # The others are still pending.
             for _ in self.as_completed(handles, timeout):
                 pass
-        return DoneAndPending.of(handles)
+        return DoneAndPending.partition(handles)
 
     def as_completed(self, handles: Iterable[Handle], timeout: float | None = None) -> Iterator[Handle]:
         """Iterate over tasks as they finish.
@@ -737,15 +741,15 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon is responding.
         """
         by_id: dict[str, list[Handle]] = {}
-        ended = []
+        finished = []
         for handle in handles:
-            if final_result(handle) is not None:
-                ended.append(handle)
+            if cached_final_result(handle) is not None:
+                finished.append(handle)
             else:
                 by_id.setdefault(handle.id, []).append(handle)
-        window = MapWindow(groups_of(by_id), is_ordered=False)
+        window = MapWindow(chunk_ids(by_id), is_ordered=False)
         multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
-        return _completed(ended, by_id, multiplexer)
+        return _iterate_completed(finished, by_id, multiplexer)
 
     # -- Queries -------------------------------------------------------------------------------------------------------
 
@@ -762,7 +766,7 @@ class Client(AnyClient[Transport]):
             ApiError: No task has this ID, or the text is not a full ID (code "not_found").
             NoDaemon: No daemon is responding.
         """
-        return self.find(whole_id(task_id))
+        return self.find(parse_full_id(task_id))
 
     def find(self, reference: str) -> Handle:
         """Find a task as the command line does. References are easy to guess, so never pass text from a web request.
@@ -797,7 +801,7 @@ class Client(AnyClient[Transport]):
         """
         cursor: str | None = ""
         while cursor is not None:
-            page = answers.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = responses.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             yield from page.tasks
             cursor = page.cursor
 
@@ -815,9 +819,9 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon is responding.
         """
         cancelled = 0
-        for group in groups_of(whole_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
-            answer = self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(answers.decode_acted(answer).ids)
+        for group in chunk_ids(parse_full_id(handle) if isinstance(handle, str) else handle.id for handle in handles):
+            response = self.transport.request(endpoints.cancel({"ids": group.ids}))
+            cancelled += len(responses.decode_affected(response).ids)
         return cancelled
 
     def nodes(self) -> list[NodeView]:
@@ -830,7 +834,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_nodes(self.transport.request(endpoints.nodes())).nodes
+        return responses.decode_nodes(self.transport.request(endpoints.nodes())).nodes
 
     def usage(
         self,
@@ -854,7 +858,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
+        return responses.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
 
     def queues(self) -> list[QueueView]:
         """List the queues.
@@ -866,7 +870,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_queues(self.transport.request(endpoints.queues())).queues
+        return responses.decode_queues(self.transport.request(endpoints.queues())).queues
 
     def set_queue(
         self,
@@ -895,8 +899,10 @@ class Client(AnyClient[Transport]):
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
             NoDaemon: No daemon is responding.
         """
-        changes = QueueRequest(max_concurrent, rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority)
-        return answers.decode_queue(self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
+        changes = QueueRequest(
+            max_concurrent, parse_rate_per_s(rate) if isinstance(rate, str) else rate, paused, priority
+        )
+        return responses.decode_queue(self.transport.request(endpoints.set_queue(name, to_builtins(changes))))
 
     def cluster(self) -> ClusterView:
         """Get the state of the cluster.
@@ -908,7 +914,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_cluster(self.transport.request(endpoints.cluster()))
+        return responses.decode_cluster(self.transport.request(endpoints.cluster()))
 
     def handlers(self) -> list[HandlerView]:
         """List the handlers that workers offer.
@@ -920,7 +926,7 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_handlers(self.transport.request(endpoints.handlers())).handlers
+        return responses.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
     def services(self) -> ServiceList:
         """List the services and Python handlers of the cluster.
@@ -932,19 +938,21 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return answers.decode_services(self.transport.request(endpoints.services()))
+        return responses.decode_services(self.transport.request(endpoints.services()))
 
 
-def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
+def _map_values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
     """Yield the values for `Client.map`. This generator is separate, so that `map` submits before any iteration."""
     with closing(multiplexer):
         for result in multiplexer.results():
             yield (result.exception() or result.result) if return_exceptions else result.value()
 
 
-def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], multiplexer: ResultMultiplexer) -> Iterator[Handle]:
+def _iterate_completed(
+    finished: list[Handle], by_id: dict[str, list[Handle]], multiplexer: ResultMultiplexer
+) -> Iterator[Handle]:
     """Yield the handles that have already finished, then those in `by_id` as their results arrive."""
-    yield from ended
+    yield from finished
     with closing(multiplexer):
         for result in multiplexer.results():
             for handle in by_id[result.id]:

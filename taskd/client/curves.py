@@ -11,12 +11,12 @@ from taskd.schema.tasks import UNFINISHED
 PAUSE_S = 0.5
 
 
-def is_being_read(before: Sequence[TaskCurves], now: Sequence[TaskCurves]) -> bool:
+def is_still_scanning(previous: Sequence[TaskCurves], current: Sequence[TaskCurves]) -> bool:
     """Whether workers are still scanning output for metrics, so that the curves should be requested again.
 
     `previous` and `current` are two successive responses. An unfinished task counts only while its unread output
     shrinks, because it may print faster than its worker reads.
     """
-    unread_before = {task.id: task.unread_bytes for task in before}
-    unread = (task for task in now if task.unread_bytes)
-    return any(it.state not in UNFINISHED or it.unread_bytes < unread_before.get(it.id, inf) for it in unread)
+    previous_unread = {task.id: task.unread_bytes for task in previous}
+    unread = (task for task in current if task.unread_bytes)
+    return any(it.state not in UNFINISHED or it.unread_bytes < previous_unread.get(it.id, inf) for it in unread)

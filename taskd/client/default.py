@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 RETRY_TIMEOUT_S = 20.0  # Long enough for a daemon restart, but below gunicorn's 30 s worker timeout.
 
 # Each client is stored with the generator that closes it.
-_by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+_clients_by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
 
 
 @cache
@@ -35,13 +35,13 @@ async def default_async_client() -> AsyncClient:
     from taskd.client.async_client import AsyncClient  # noqa: PLC0415
 
     loop = asyncio.get_running_loop()
-    if loop not in _by_loop:
+    if loop not in _clients_by_loop:
         client = AsyncClient(retry_timeout=RETRY_TIMEOUT_S)
         client.transport.expect_daemon()
         closer = _close_at_shutdown(client, loop)
-        _by_loop[loop] = (client, closer)
+        _clients_by_loop[loop] = (client, closer)
         await anext(closer)
-    return _by_loop[loop][0]
+    return _clients_by_loop[loop][0]
 
 
 async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
@@ -52,7 +52,7 @@ async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoo
     try:
         yield
     finally:
-        _by_loop.pop(loop, None)
+        _clients_by_loop.pop(loop, None)
         await client.close()
 
 

@@ -21,23 +21,23 @@ def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
     if IS_WINDOWS:
         return None
     try:
-        real = os.getcwd()
+        real_path = os.getcwd()
         path = os.environ.get("PWD", "")
         # For an automounted home directory, only the symlinked path is the same on all machines.
-        if not path.startswith("/") or os.path.realpath(path) != real:
-            path = real
+        if not path.startswith("/") or os.path.realpath(path) != real_path:
+            path = real_path
         path.encode()  # Raises if the path is not valid UTF-8.
-        found = os.stat(real)
+        status = os.stat(real_path)
     except (OSError, UnicodeEncodeError):
         return None
     if not path.startswith("/"):
         return None
     if path == "/" and not is_required:
         return None
-    private = os.environ.get("TASKD_TASK_DIR")
-    is_private = private is not None and f"{real}/".startswith(f"{os.path.realpath(private)}/")
-    is_required = (is_required or mounts.is_on_network(found.st_dev)) and not is_private
-    return {"path": path, "inode": found.st_ino, "uid": found.st_uid, "required": is_required}
+    scratch_dir = os.environ.get("TASKD_TASK_DIR")
+    is_in_scratch = scratch_dir is not None and f"{real_path}/".startswith(f"{os.path.realpath(scratch_dir)}/")
+    is_required = (is_required or mounts.is_on_network(status.st_dev)) and not is_in_scratch
+    return {"path": path, "inode": status.st_ino, "uid": status.st_uid, "required": is_required}
 
 
 def current_umask() -> int | None:

@@ -4,7 +4,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self, TypedDict
 
-from taskd.client.request import Json, words_of
+from taskd.client.request import Json, split_command
 
 # Draft fields that are not sent to the daemon. The contents of `archives` replace them.
 _LOCAL_FIELDS = ("project", "send", "data", "input", "archives")
@@ -106,10 +106,10 @@ class TaskDraft(NamedTuple):
         return cls(**{name: value for name, value in options.items() if name in cls._fields})
 
     @property
-    def words(self) -> list[str]:
+    def command_args(self) -> list[str]:
         """The command split into arguments; empty if the task has no command."""
         command = self.argv or self.shell
-        return words_of(command) if isinstance(command, str | list | tuple) else []
+        return split_command(command) if isinstance(command, str | list | tuple) else []
 
     @property
     def fetch_patterns(self) -> list[str]:
@@ -124,8 +124,8 @@ class TaskDraft(NamedTuple):
 
     def to_json(self) -> Json:
         """Return the task in API format. If it has files or input, `archives` must be set first."""
-        given = {name: value for name, value in self._asdict().items() if value is not None}
+        fields = {name: value for name, value in self._asdict().items() if value is not None}
         for name in _LOCAL_FIELDS:
-            given.pop(name, None)
-        given.update(self.archives or {})
-        return given
+            fields.pop(name, None)
+        fields.update(self.archives or {})
+        return fields

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 # Limits for one batch submission: large enough for group commits, small enough that the first results arrive early.
-LIST_TASKS_MAX = 2000
-LIST_BYTES_MAX = 4 << 20
-SEARCH_S = 130.0  # A worker may search a large directory for 100 s, and the leader waits a little longer.
+BATCH_TASKS_MAX = 2000
+BATCH_BYTES_MAX = 4 << 20
+SEARCH_TIMEOUT_S = 130.0  # A worker may search a large directory for 100 s, and the leader waits a little longer.
 
 
 class Filters(TypedDict, total=False):
@@ -48,7 +48,7 @@ class Filters(TypedDict, total=False):
     ended_within: str
 
 
-OnNews = Callable[[str, Json], None]
+ProgressCallback = Callable[[str, Json], None]
 
 
 class Chunk(NamedTuple):
@@ -64,7 +64,7 @@ class Chunk(NamedTuple):
 
     ids: list[str]
     body: bytes | None
-    on_news: OnNews | None = None
+    on_progress: ProgressCallback | None = None
     calls: dict[str, int] | None = None
 
 
@@ -85,7 +85,7 @@ failures = partial(HttpRequest, "GET", "/v1/failures")  # recent failures that w
 live = partial(HttpRequest, "GET", "/v1/live")
 # Streams a backup of this scheduler's state. A few hundred MiB take about a second.
 backup = partial(HttpRequest, "GET", "/v1/backup", is_repeatable=False, timeout_s=None)
-end_pause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # lets the receiving worker start tasks again
+unpause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # lets the receiving worker start tasks again
 
 
 def encode(document: object) -> bytes:
@@ -93,12 +93,12 @@ def encode(document: object) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
-def end_executor(executor_id: str) -> HttpRequest:
+def shutdown_executor(executor_id: str) -> HttpRequest:
     """Stop the processes that workers keep running for an Executor."""
     return HttpRequest("DELETE", f"/v1/executors/{executor_id}")
 
 
-def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: False) -> Iterator[tuple[int, bytes]]:
+def batch_bodies(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: False) -> Iterator[tuple[int, bytes]]:
     """Join JSON-encoded tasks into request bodies of bounded size. Yields (task count, body).
 
     `tasks` is consumed lazily. `is_linked` returns whether any task so far depends on another of these tasks, in which
@@ -106,24 +106,24 @@ def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda: Fal
 
     Raises ValueError if one task, or a set of linked tasks, does not fit in a request.
     """
-    part: list[bytes] = []
+    batch: list[bytes] = []
     size = 0
-    for number, task in enumerate(tasks, 1):
+    for position, task in enumerate(tasks, 1):
         if len(task) + 2 > BODY_BYTES_MAX:
-            raise ValueError(f"task {number} is {len(task):,} bytes, which exceeds the request size limit")
-        is_full = len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX
+            raise ValueError(f"task {position} is {len(task):,} bytes, which exceeds the request size limit")
+        is_full = len(batch) >= BATCH_TASKS_MAX or size + len(task) > BATCH_BYTES_MAX
         if is_linked():
-            is_already_split = number > len(part) + 1
+            is_already_split = position > len(batch) + 1
             if is_already_split or size + len(task) + 2 > BODY_BYTES_MAX:
-                raise ValueError(f"task {number}: tasks that depend on each other must fit into one request")
-        elif part and is_full:
-            yield len(part), b"[%b]" % b",".join(part)
-            part = []
+                raise ValueError(f"task {position}: tasks that depend on each other must fit into one request")
+        elif batch and is_full:
+            yield len(batch), b"[%b]" % b",".join(batch)
+            batch = []
             size = 0
-        part.append(task)
+        batch.append(task)
         size += len(task) + 1
-    if part:
-        yield len(part), b"[%b]" % b",".join(part)
+    if batch:
+        yield len(batch), b"[%b]" % b",".join(batch)
 
 
 def submit(body: bytes, *, is_stream: bool = False, key: str | None = None) -> HttpRequest:
@@ -151,11 +151,11 @@ def plan(body: bytes) -> HttpRequest:
 def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, **filters: Unpack[Filters]) -> HttpRequest:
     """List one page of tasks, newest first."""
     names = {"states": "state", "queues": "queue", "types": "type", "labels": "label", "array": "in"}
-    fields = {names.get(name, name): _filter_text(value) for name, value in filters.items()}
+    fields = {names.get(name, name): _format_filter(value) for name, value in filters.items()}
     return HttpRequest("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit))
 
 
-def _filter_text(value: object) -> str:
+def _format_filter(value: object) -> str:
     """Format a filter value for a query string: "a,b" for a list, "key=value,..." for a mapping."""
     if isinstance(value, Mapping):
         value = [f"{key}={text}" for key, text in value.items()]
@@ -192,13 +192,13 @@ def open_stream(task_id: str) -> HttpRequest:
 
 def directory(task_id: str) -> HttpRequest:
     """List the files that a command left on its worker."""
-    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/directory", timeout_s=SEARCH_S)
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/directory", timeout_s=SEARCH_TIMEOUT_S)
 
 
 def pack_directory(task_id: str, patterns: Sequence[str], attempt: int | None = None) -> HttpRequest:
     """Have the worker pack the matching files in a command's directory into an archive."""
     target = f"/v1/tasks/{quote(task_id)}/directory/archive{query(attempt=attempt)}"
-    return HttpRequest("POST", target, encode({"patterns": list(patterns)}), timeout_s=SEARCH_S)
+    return HttpRequest("POST", target, encode({"patterns": list(patterns)}), timeout_s=SEARCH_TIMEOUT_S)
 
 
 def packed_stream(name: str) -> HttpRequest:
@@ -211,7 +211,7 @@ def directories(task_ids: Sequence[str]) -> HttpRequest:
     return HttpRequest("POST", "/v1/tasks/directories", encode({"ids": list(task_ids)}))
 
 
-def exec_after_end(task_id: str, body: bytes) -> HttpRequest:
+def exec_in_finished(task_id: str, body: bytes) -> HttpRequest:
     """Submit a command that runs in the directory of a finished task."""
     return HttpRequest("POST", f"/v1/tasks/{quote(task_id)}/exec", body)
 
@@ -266,9 +266,9 @@ def jobs(selection: Mapping[str, object]) -> HttpRequest:
     return HttpRequest("POST", "/v1/jobs/list", encode(selection))
 
 
-def signal_jobs(attempts: Mapping[str, int], number: int, target: str) -> HttpRequest:
+def signal_jobs(attempts: Mapping[str, int], signal_number: int, target: str) -> HttpRequest:
     """Send a signal to Slurm jobs. `attempts` maps each job to its running attempt number. Not idempotent."""
-    body = encode({"attempts": attempts, "signal": number, "target": target})
+    body = encode({"attempts": attempts, "signal": signal_number, "target": target})
     return HttpRequest("POST", "/v1/jobs/signal", body, is_repeatable=False)
 
 
@@ -349,25 +349,25 @@ def reload() -> HttpRequest:
 
 def usage(since: float | str | datetime, until: float | str | datetime | None, by: str) -> HttpRequest:
     """Report the resources that tasks reserved and used. The leader scans all tasks, at seconds per million."""
-    fields = query(since=past_time_text(since), until=None if until is None else past_time_text(until), by=by)
+    fields = query(since=format_past_time(since), until=None if until is None else format_past_time(until), by=by)
     return HttpRequest("GET", "/v1/usage" + fields, timeout_s=None)
 
 
-def past_time_text(moment: float | str | datetime) -> str:
+def format_past_time(timestamp: float | str | datetime) -> str:
     """Format the `since` or `until` argument of `usage`. A date or a time of day gets the local time zone.
 
     A duration such as "7d" stays a duration, so that the leader subtracts it from its own clock.
     """
-    from taskd.util.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
+    from taskd.util.formats.values import with_local_zone  # noqa: PLC0415  # Most commands start faster without it.
 
-    if isinstance(moment, str):
-        return moment if moment.strip().isdecimal() else in_local_zone(moment, time.time())
-    return f"{moment:.3f}" if isinstance(moment, int | float) else moment.astimezone().isoformat()
+    if isinstance(timestamp, str):
+        return timestamp if timestamp.strip().isdecimal() else with_local_zone(timestamp, time.time())
+    return f"{timestamp:.3f}" if isinstance(timestamp, int | float) else timestamp.astimezone().isoformat()
 
 
-def pause(duration_s: float, is_stop: bool) -> HttpRequest:
+def pause(duration_s: float, should_stop: bool) -> HttpRequest:
     """Stop the receiving worker from starting new tasks. With `should_stop`, also stop its running tasks."""
-    return HttpRequest("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": is_stop}))
+    return HttpRequest("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": should_stop}))
 
 
 def events(*, kinds: Sequence[str] = (), tasks: Sequence[str] = ()) -> HttpRequest:

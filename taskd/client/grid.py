@@ -13,12 +13,12 @@ from itertools import chain, product
 from typing import NamedTuple
 
 from taskd.client.draft import TaskDraft
-from taskd.util.formats.limits import ENTRIES_MAX
-from taskd.util.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, variable_of
-from taskd.util.formats.value_lists import ListedValue, as_listed, read_values
+from taskd.util.formats.limits import ARRAY_TASKS_MAX
+from taskd.util.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders, shell_variable_name
+from taskd.util.formats.value_lists import ListItem, parse_values, quote_list_value
 
 _NUMBER = r"-?[0-9]+(?:[.][0-9]+)?(?:e-?[0-9]+)?"
-_OTHER_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")
+_MALFORMED_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")
 _MONTH = re.compile(r"[0-9]{4}-[0-9]{2}")
 _SHELL = re.compile(r"(.*/)?[a-z]{0,3}sh")
 _OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
@@ -42,20 +42,21 @@ class Grid:
         directory: The base for relative paths and patterns. Defaults to the current directory.
     """
 
-    def __init__(self, texts: Iterable[str], directory: str = "") -> None:
-        self._axes = [_read_axis(text, directory) for text in texts]
+    def __init__(self, specs: Iterable[str], directory: str = "") -> None:
+        self._axes = [_read_axis(text, directory) for text in specs]
         self.names = tuple(name for axis in self._axes for name in axis.names)
         self.count = math.prod(len(axis.rows) for axis in self._axes)
         self.note = next((axis.note for axis in self._axes if axis.note), "")
         self.pattern = next((axis.pattern for axis in self._axes if axis.pattern), "")
-        if twice := next((name for name in self.names if self.names.count(name) > 1), ""):
-            raise ValueError(f"the name {twice} appears twice: list all its values together, as in {twice}=1,2")
+        if duplicate := next((name for name in self.names if self.names.count(name) > 1), ""):
+            raise ValueError(f"the name {duplicate} appears twice: list all its values together, as in {duplicate}=1,2")
         if len(self.names) > NAMES_MAX:
             raise ValueError(f"there are {len(self.names)} names, but at most {NAMES_MAX} are allowed")
-        if self.count > ENTRIES_MAX:
+        if self.count > ARRAY_TASKS_MAX:
             sizes = " x ".join(f"{len(axis.rows):,}" for axis in self._axes)
             raise ValueError(
-                f"{sizes} = {self.count:,} tasks, but a sweep can have at most {ENTRIES_MAX:,}: split it into several"
+                f"{sizes} = {self.count:,} tasks, but a sweep can have at most {ARRAY_TASKS_MAX:,}: "
+                "split it into several"
             )
 
     def rows(self) -> Iterator[list[str]]:
@@ -63,7 +64,7 @@ class Grid:
         return (list(chain.from_iterable(parts)) for parts in product(*(axis.rows for axis in self._axes)))
 
 
-def check_use(names: Sequence[str], task: TaskDraft) -> str:
+def check_parameter_use(names: Sequence[str], task: TaskDraft) -> str:
     """Check how a task uses the parameters `names`. Return a note if one seems misspelled or unused, or else "".
 
     Raises ValueError for a placeholder in an option that is the same for all tasks.
@@ -79,18 +80,20 @@ def check_use(names: Sequence[str], task: TaskDraft) -> str:
             return f"the command receives {{{word}{part}}} unchanged. taskd replaces {{{word}}}, {known}"
     shell_code = task.shell or _shell_code_in(argv)
     used = {*Placeholders(names).names_in(text), *re.findall(r"(?<![\w-])\w+", shell_code)}
-    unused = next((name for name in names if used.isdisjoint((name, variable_of(name)))), "")
+    unused = next((name for name in names if used.isdisjoint((name, shell_variable_name(name)))), "")
     if not unused:
         return ""
     if shell_code:
-        return f"the line has no ${variable_of(unused)}, so only a program that reads this variable gets the value"
+        return (
+            f"the line has no ${shell_variable_name(unused)}, so only a program that reads this variable gets the value"
+        )
     return f"the command does not get the value of {unused}. To pass it, write {{{unused}}}"
 
 
 def _shell_code_in(argv: Sequence[str]) -> str:
     """Return a command such as `bash -c CODE` as one line, or "" for any other command."""
-    has_shell = any(_SHELL.fullmatch(word) for word in argv)
-    has_option_c = any(_OPTION_C.fullmatch(word) for word in argv)
+    has_shell = any(_SHELL.fullmatch(arg) for arg in argv)
+    has_option_c = any(_OPTION_C.fullmatch(arg) for arg in argv)
     return " ".join(argv) if has_shell and has_option_c else ""
 
 
@@ -114,27 +117,27 @@ def _check_fixed_options(names: Sequence[str], task: TaskDraft) -> None:
 
 def _read_axis(text: str, directory: str) -> Axis:
     """Parse one `--each`: either NAME=VALUES, or the path of a CSV file."""
-    name, equals, listed = text.partition("=")
+    name, equals, value_list = text.partition("=")
     path = os.path.join(directory, text)
     if text.lower().endswith(".csv") and (not equals or os.path.isfile(path)):
         return _read_csv(path)
     if not equals:
         raise ValueError(f"{text!r} has no name: write NAME=VALUES, such as lr=0.1,0.01 or seed=1-5, or a CSV file")
     _check_name(name)
-    parts = read_values(listed)
-    expanded = [(part, _values_of(part, directory)) for part in parts]
-    values = [value for _, found in expanded for value in found]
-    pattern = next((part.text for part, found in expanded if _is_pattern(part, found)), "")
-    return Axis((name,), [(value,) for value in values], _note_on(name, parts, values, directory), pattern)
+    parts = parse_values(value_list)
+    expanded = [(part, _expand_value(part, directory)) for part in parts]
+    values = [value for _, part_values in expanded for value in part_values]
+    pattern = next((part.text for part, part_values in expanded if _is_pattern(part, part_values)), "")
+    return Axis((name,), [(value,) for value in values], _axis_note(name, parts, values, directory), pattern)
 
 
-def _is_pattern(part: ListedValue, values: Sequence[str]) -> bool:
+def _is_pattern(part: ListItem, values: Sequence[str]) -> bool:
     """Whether an item of a list has matched files, or looks like a pattern for files that do not exist yet."""
     if part.is_quoted or not re.search(r"[*?[]", part.text):
         return False
     has_matched = list(values) != [_with_slashes(part.text)]
-    is_like_file = "://" not in part.text and re.search(r"[*/]|\.[A-Za-z]\w*\Z", part.text) is not None
-    return has_matched or is_like_file
+    looks_like_file = "://" not in part.text and re.search(r"[*/]|\.[A-Za-z]\w*\Z", part.text) is not None
+    return has_matched or looks_like_file
 
 
 def _check_name(name: str) -> None:
@@ -142,13 +145,15 @@ def _check_name(name: str) -> None:
         raise ValueError(f"{name!r} cannot be a name: use letters, digits, _ and dots, and begin with a letter")
 
 
-def _values_of(part: ListedValue, directory: str) -> list[str]:
+def _expand_value(part: ListItem, directory: str) -> list[str]:
     """Expand one list item: a range, the files that match a pattern, or else the literal text."""
     text = part.text
-    if len(part.numbers) > ENTRIES_MAX:
-        raise ValueError(f"{text} has more than the {ENTRIES_MAX:,} tasks that a sweep can have: split it into several")
+    if len(part.numbers) > ARRAY_TASKS_MAX:
+        raise ValueError(
+            f"{text} has more than the {ARRAY_TASKS_MAX:,} tasks that a sweep can have: split it into several"
+        )
     if part.numbers or part.is_quoted:
-        return list(map(part.number_text, part.numbers)) or [text]
+        return list(map(part.format_number, part.numbers)) or [text]
     exists = os.path.lexists(os.path.join(directory, text))
     if not re.search(r"[*?[]", text):
         return [_with_slashes(text) if exists else text]
@@ -171,15 +176,15 @@ def _value_for_file(path: str) -> str:
     return _with_slashes(path)
 
 
-def _note_on(name: str, parts: Sequence[ListedValue], values: Sequence[str], directory: str) -> str:
+def _axis_note(name: str, parts: Sequence[ListItem], values: Sequence[str], directory: str) -> str:
     """Return a note if the list for `name` probably does not mean what the user intended, else "".
 
     This flags empty values, stray spaces, patterns without a match, and malformed or overlapping ranges.
     """
-    return _note_on_value(name, parts, set(values), directory) or _note_on_overlap(name, parts, values)
+    return _value_note(name, parts, set(values), directory) or _overlap_note(name, parts, values)
 
 
-def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], directory: str) -> str:
+def _value_note(name: str, parts: Sequence[ListItem], values: set[str], directory: str) -> str:
     """Return a note on the first unquoted part that is taken literally but looks like a mistake, else ""."""
     for part in parts:
         text = part.text
@@ -189,16 +194,16 @@ def _note_on_value(name: str, parts: Sequence[ListedValue], values: set[str], di
             return f"{name} gets the value {text!r}"
         if "*" in text and not os.path.lexists(os.path.join(directory, text)):
             return f"no file matches {text} in {os.path.abspath(directory)}, so {name} gets that text"
-        if _OTHER_RANGE.fullmatch(text) and not _MONTH.fullmatch(text):
+        if _MALFORMED_RANGE.fullmatch(text) and not _MONTH.fullmatch(text):
             return f"{text} is one value of {name}. A range needs ascending integers, as in 1-5 or 0-100:10"
     return ""
 
 
-def _note_on_overlap(name: str, parts: Sequence[ListedValue], values: Sequence[str]) -> str:
+def _overlap_note(name: str, parts: Sequence[ListItem], values: Sequence[str]) -> str:
     """Return a note if the list has ranges and yields a value twice, else ""."""
     ranges = [part.text for part in parts if part.numbers]
     if ranges and len(set(values)) < len(values):
-        as_text = f"{name}={','.join(as_listed(part.text) for part in parts)}"
+        as_text = f"{name}={','.join(quote_list_value(part.text) for part in parts)}"
         quoted = shlex.quote(as_text) if re.search(r'["$`\\!]', as_text) else f'"{as_text}"'
         return f"the ranges of {name} overlap, and give {len(values):,} values. If they are text, write {quoted}"
     return ""

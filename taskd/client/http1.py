@@ -18,7 +18,7 @@ READ_BYTES = 96 << 10  # Maximum bytes per socket read: see util/ipc/frames.py.
 
 _BODILESS = frozenset({204, 304})
 _HEXADECIMAL = "0123456789abcdefABCDEF"
-_PLAIN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
+_UNRESERVED = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
 
 
 def encode_request(method: str, target: str, body: bytes = b"", header: str = "", size: int = 0) -> bytes:
@@ -36,7 +36,7 @@ def encode_request(method: str, target: str, body: bytes = b"", header: str = ""
 def quote(text: str) -> str:
     """Percent-encode text for a path segment or a query."""
     encoded = text.encode("utf-8", "surrogateescape")
-    return "".join(chr(byte) if byte in _PLAIN else f"%{byte:02X}" for byte in encoded)
+    return "".join(chr(byte) if byte in _UNRESERVED else f"%{byte:02X}" for byte in encoded)
 
 
 def query(**fields: str | int | float | None) -> str:

@@ -64,7 +64,7 @@ def new_id() -> str:
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
-def whole_id(task_id: object) -> str:
+def parse_full_id(task_id: object) -> str:
     """Return a full ID or UUID object as a string. Raises ApiError for anything else, such as "last" or a suffix."""
     text = str(task_id)
     if re.fullmatch(r"[0-9a-fA-F]{8}(-?)(?:[0-9a-fA-F]{4}\1){3}[0-9a-fA-F]{12}", text) is None:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.request import HttpRequest, RetryBudget, is_worth_repeating
+from taskd.client.request import HttpRequest, RetryBudget, is_retryable
 from taskd.client.transport import Transport
 
 
@@ -41,29 +41,29 @@ def follow_output(
     Raises:
         ApiError, NoDaemon: The request is rejected, or the daemon remains unreachable.
     """
-    call = _request(task_id, streams, attempt, follow=True)
+    request = _request(task_id, streams, attempt, follow=True)
     retry_budget = RetryBudget(transport.retry_timeout_s)
-    yielded = Counter[tuple[int, str]]()  # by (attempt, stream)
+    yielded_offsets = Counter[tuple[int, str]]()  # by (attempt, stream)
     while True:
-        read = Counter[tuple[int, str]]()  # on this connection
+        read_offsets = Counter[tuple[int, str]]()  # on this connection
         try:
-            for line in transport.lines_or_silence(call, silence_s):
+            for line in transport.lines_or_silence(request, silence_s):
                 if line is None:
                     yield None
                     continue
                 part = _decode(line)
                 key = (part.attempt, part.stream)
-                start = read[key] + part.missing
+                start = read_offsets[key] + part.missing
                 yield part._replace(
-                    data=part.data[max(0, yielded[key] - start) :], missing=max(0, start - yielded[key])
+                    data=part.data[max(0, yielded_offsets[key] - start) :], missing=max(0, start - yielded_offsets[key])
                 )
-                read[key] = start + len(part.data)
-                yielded[key] = max(yielded[key], read[key])
-                retry_budget.restore()
+                read_offsets[key] = start + len(part.data)
+                yielded_offsets[key] = max(yielded_offsets[key], read_offsets[key])
+                retry_budget.reset()
             return
         except (ConnectionLost, ApiError) as error:
             delay_s = None
-            if is_worth_repeating(error, is_repeatable=True, has_answered=True):
+            if is_retryable(error, is_repeatable=True, has_responded=True):
                 delay_s = retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise

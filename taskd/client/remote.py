@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from taskd.client.errors import NoDaemon
-from taskd.client.request import trouble_connecting
+from taskd.client.request import connect_error
 from taskd.errors import ConfigError
 from taskd.util.system.private_files import read_private
 
@@ -39,8 +39,8 @@ class Remote:
             port = parts.port or 443
         except ValueError:
             port = 0
-        has_more = parts.path not in ("", "/") or parts.query or "@" in parts.netloc
-        if parts.scheme != "https" or not parts.hostname or not port or has_more:
+        has_extra_parts = parts.path not in ("", "/") or parts.query or "@" in parts.netloc
+        if parts.scheme != "https" or not parts.hostname or not port or has_extra_parts:
             raise ConfigError(f"{path}: url is not of the form https://HOST:PORT")
         self.host = parts.hostname
         self.port = port
@@ -62,20 +62,20 @@ class Remote:
     def connect(self, timeout_s: float) -> ssl.SSLSocket:
         """Connect and check the certificate. Raises NoDaemon, TimeoutError."""
         try:
-            plain = socket.create_connection((self.host, self.port), timeout_s)
-            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection = self.context.wrap_socket(plain, server_hostname=self.host)
+            tcp_socket = socket.create_connection((self.host, self.port), timeout_s)
+            tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection = self.context.wrap_socket(tcp_socket, server_hostname=self.host)
         except TimeoutError:
             raise
         except OSError as error:
-            raise self.missing(error) from None
+            raise self.connect_error(error) from None
         certificate = connection.getpeercert(binary_form=True) or b""
         if self.fingerprint and hashlib.sha256(certificate).digest() != self.fingerprint:
             connection.close()
-            raise self.mismatch()
+            raise self.fingerprint_error()
         return connection
 
-    def missing(self, error: OSError) -> NoDaemon | OSError:
+    def connect_error(self, error: OSError) -> NoDaemon | OSError:
         """Return the error to raise for a failed connection attempt."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return NoDaemon(
@@ -83,9 +83,9 @@ class Remote:
                 details={"is_denied": True},
             )
         reason = error.strerror or str(error) or "the connection was closed"
-        return trouble_connecting(error, NoDaemon(f"no daemon is responding at {self.url} ({reason})"))
+        return connect_error(error, NoDaemon(f"no daemon is responding at {self.url} ({reason})"))
 
-    def mismatch(self) -> NoDaemon:
+    def fingerprint_error(self) -> NoDaemon:
         """Return the error for a certificate that does not match the fingerprint."""
         return NoDaemon(
             f"the certificate of {self.url} does not match the fingerprint in the access file. If the daemon has a "

@@ -17,8 +17,8 @@ Json = dict[str, Any]  # a JSON object in a request or a response
 TIMEOUT_S = 30.0  # A daemon that is silent for this long when it should respond immediately counts as dead.
 # How long the Python clients retry a request by default: longer than a scheduler's restart or a leader election.
 RETRY_TIMEOUT_S = 10.0
-IDLE_MAX = 8  # Maximum idle connections that Client keeps for reuse.
-CALLS_MAX = 32  # Per AsyncClient, each on its own connection. More would not be faster.
+IDLE_CONNECTIONS_MAX = 8  # Maximum idle connections that Client keeps for reuse.
+CONCURRENT_REQUESTS_MAX = 32  # Per AsyncClient, each on its own connection. More would not be faster.
 # How long to wait for the end of a response after its last line. After this time, a new connection is cheaper.
 FINISH_S = 0.1
 ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
@@ -26,17 +26,17 @@ ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
 LINE_BYTES_MAX = 64 << 20
 DELAY_FIRST_S = 0.05
 DELAY_MAX_S = 1.0
-FULL_DELAY_S = 0.2  # Delay between attempts to submit to an overloaded daemon.
+OVERLOADED_DELAY_S = 0.2  # Delay between attempts to submit to an overloaded daemon.
 # Minimum time allowed for a response, even after the caller's deadline, because polls have a timeout of 0.
-ANSWER_S = 1.0
-RECEIVED_S = 0.001  # A timeout that is just long enough to read data that has already arrived.
+RESPONSE_S_MIN = 1.0
+BUFFERED_READ_S = 0.001  # A timeout that is just long enough to read data that has already arrived.
 STEP_S_MAX = 86_400.0  # The system limits one wait for a socket, so longer waits are made in steps.
 
-CLOSED = "the client is closed"  # The ValueError for calls after close().
+CLOSED_MESSAGE = "the client is closed"  # The ValueError for calls after close().
 
 # These errors resolve themselves: the leader is changing, or the connection to it broke.
 _TRANSIENT_CODES = frozenset({"no_leader", "unavailable"})
-_TOO_MANY = "rate_limited"
+_RATE_LIMITED = "rate_limited"
 
 
 class HttpRequest(NamedTuple):
@@ -68,33 +68,33 @@ class Deadline:
             self._deadline = time.monotonic() + timeout_s
 
     @property
-    def is_over(self) -> bool:
+    def is_expired(self) -> bool:
         return self._deadline is not None and self._deadline <= time.monotonic()
 
-    def left_s(self) -> float | None:
+    def remaining_s(self) -> float | None:
         """Return the time remaining, at most STEP_S_MAX. Raises TimeoutError if the deadline has passed."""
-        if self.is_over:
+        if self.is_expired:
             raise TimeoutError("the tasks did not finish in time")
-        return self.silence_s(0.0)
+        return self.read_timeout_s(0.0)
 
-    def silence_s(self, least_s: float) -> float | None:
+    def read_timeout_s(self, minimum_s: float) -> float | None:
         """Return how long to wait for data: the time remaining, but at least `minimum_s` and at most STEP_S_MAX."""
-        return None if self._deadline is None else min(max(self._deadline - time.monotonic(), least_s), STEP_S_MAX)
+        return None if self._deadline is None else min(max(self._deadline - time.monotonic(), minimum_s), STEP_S_MAX)
 
-    def pause_s(self, wanted_s: float) -> float:
+    def cap_delay_s(self, delay_s: float) -> float:
         """Return `delay_s`, or the time remaining if that is less. Raises TimeoutError if the deadline has passed."""
-        left_s = self.left_s()
-        return wanted_s if left_s is None else min(wanted_s, left_s)
+        remaining_s = self.remaining_s()
+        return delay_s if remaining_s is None else min(delay_s, remaining_s)
 
-    def bounded(self, call: HttpRequest) -> HttpRequest:
+    def limit_timeout(self, request: HttpRequest) -> HttpRequest:
         """Return the request with its timeout reduced to the time remaining, but not below RESPONSE_S_MIN."""
-        silence_s = self.silence_s(ANSWER_S)
-        if silence_s is None or (call.timeout_s is not None and call.timeout_s <= silence_s):
-            return call
-        return call._replace(timeout_s=silence_s)
+        silence_s = self.read_timeout_s(RESPONSE_S_MIN)
+        if silence_s is None or (request.timeout_s is not None and request.timeout_s <= silence_s):
+            return request
+        return request._replace(timeout_s=silence_s)
 
 
-ENDLESS = Deadline(None)
+NO_DEADLINE = Deadline(None)
 
 
 class RetryBudget:
@@ -110,15 +110,15 @@ class RetryBudget:
         """Return the delay before the next attempt, or None if the budget is exhausted. `now` is monotonic."""
         if self._exhausted_at is None:
             self._exhausted_at = now + self._budget_s
-        left_s = self._exhausted_at - now
-        if left_s <= 0:
+        remaining_s = self._exhausted_at - now
+        if remaining_s <= 0:
             return None
-        delay_s = min(self._delay_s, left_s)
+        delay_s = min(self._delay_s, remaining_s)
         self._delay_s = min(self._delay_s * 2, DELAY_MAX_S)
         return delay_s
 
-    def pause_s(
-        self, error: ApiError | NoDaemon, deadline: Deadline, is_repeatable: bool = True, has_answered: bool = True
+    def delay_or_raise(
+        self, error: ApiError | NoDaemon, deadline: Deadline, is_repeatable: bool = True, has_responded: bool = True
     ) -> float:
         """Return the seconds to wait after this error before resending the request.
 
@@ -129,13 +129,13 @@ class RetryBudget:
         if is_denied and self._was_denied:
             raise error
         self._was_denied = is_denied
-        is_worth_it = is_worth_repeating(error, is_repeatable, has_answered)
-        delay_s = self.next_delay_s(time.monotonic()) if is_worth_it else None
+        should_retry = is_retryable(error, is_repeatable, has_responded)
+        delay_s = self.next_delay_s(time.monotonic()) if should_retry else None
         if delay_s is None:
             raise error
-        return deadline.pause_s(delay_s)
+        return deadline.cap_delay_s(delay_s)
 
-    def restore(self) -> None:
+    def reset(self) -> None:
         """Reset the budget and the delay, because the daemon responded."""
         self._was_denied = False
         self._exhausted_at = None
@@ -157,11 +157,11 @@ class LineSplitter:
         if len(self._partial_line) > LINE_BYTES_MAX:
             raise ProtocolError("a line of the response is too long")
         if lines and lines[-1].startswith(b'{"error":'):
-            raise error_from(503, lines[-1])
+            raise parse_error(503, lines[-1])
         return [line for line in lines if line]
 
 
-def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: bool) -> bool:
+def is_retryable(error: TaskdError, is_repeatable: bool, has_responded: bool) -> bool:
     """Whether to resend a failed request.
 
     `has_responded` means that the daemon responded to earlier requests, so it is probably restarting rather than
@@ -169,21 +169,23 @@ def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: boo
     """
     if isinstance(error, ApiError):
         # The daemon does not process a rate-limited request.
-        return error.code == _TOO_MANY or (is_repeatable and error.code in _TRANSIENT_CODES)
+        return error.code == _RATE_LIMITED or (is_repeatable and error.code in _TRANSIENT_CODES)
     if isinstance(error, ConnectionLost):
         return is_repeatable
-    return isinstance(error, NoDaemon) and has_answered  # Nothing was sent, so any request can be repeated.
+    return isinstance(error, NoDaemon) and has_responded  # Nothing was sent, so any request can be repeated.
 
 
-def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSError:
+def connect_error(error: OSError, fallback: NoDaemon) -> NoDaemon | OSError:
     """Return the error for a failed connection attempt: `fallback`, unless file descriptors are exhausted."""
     if error.errno not in (errno.EMFILE, errno.ENFILE):
-        return otherwise
-    where = "this process" if error.errno == errno.EMFILE else "this machine"
-    return OSError(error.errno, f"{where} has too many files open to connect to the daemon: raise the open file limit")
+        return fallback
+    subject = "this process" if error.errno == errno.EMFILE else "this machine"
+    return OSError(
+        error.errno, f"{subject} has too many files open to connect to the daemon: raise the open file limit"
+    )
 
 
-def error_from(status: int, body: bytes) -> ApiError:
+def parse_error(status: int, body: bytes) -> ApiError:
     """Parse the error in a response body. If the body is not a taskd error, the message quotes its start."""
     error = None
     try:
@@ -201,10 +203,10 @@ def error_from(status: int, body: bytes) -> ApiError:
     return ApiError(status, code, problem, error.get("field"), advice, details if isinstance(details, dict) else None)
 
 
-def words_of(command: Sequence[object] | str) -> list[str]:
+def split_command(command: Sequence[object] | str) -> list[str]:
     """Return a task's `argv` as strings, or split its `shell` line roughly as a shell would."""
     if not isinstance(command, str):
-        return [str(word) for word in command]
+        return [str(arg) for arg in command]
     try:
         return shlex.split(command)
     except ValueError:  # A quote is not closed.

@@ -13,13 +13,13 @@ from contextlib import closing
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from taskd.client import endpoints
-from taskd.client.endpoints import Chunk, OnNews
+from taskd.client.endpoints import Chunk, ProgressCallback
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.request import (
-    ANSWER_S,
+    BUFFERED_READ_S,
     DELAY_FIRST_S,
-    ENDLESS,
-    RECEIVED_S,
+    NO_DEADLINE,
+    RESPONSE_S_MIN,
     Deadline,
     HttpRequest,
     Json,
@@ -44,10 +44,10 @@ class ResultLine(Protocol):
 Decoded = TypeVar("Decoded", bound=ResultLine)
 
 
-def wait_for_result(transport: Transport, task_id: str, on_news: OnNews | None = None) -> Json:
+def wait_for_result(transport: Transport, task_id: str, on_progress: ProgressCallback | None = None) -> Json:
     """Wait indefinitely for one task to finish, and return its result. Raises ApiError and NoDaemon."""
-    chunk = Chunk([task_id], body=None, on_news=on_news)
-    with closing(ResultStream(transport, chunk, ENDLESS, _decode_json)) as stream:
+    chunk = Chunk([task_id], body=None, on_progress=on_progress)
+    with closing(ResultStream(transport, chunk, NO_DEADLINE, _decode_json)) as stream:
         while True:
             if results := stream.read():
                 return results[0].document
@@ -83,7 +83,7 @@ class ResultStream(Generic[Decoded]):
         return not self._reader.pending_ids
 
     @property
-    def missing(self) -> list[str]:
+    def pending_ids(self) -> list[str]:
         """The IDs of the tasks without a result."""
         return list(self._reader.pending_ids)
 
@@ -97,7 +97,7 @@ class ResultStream(Generic[Decoded]):
         """The IDs of the tasks whose submission has not been sent yet, or has only been rejected so far."""
         if self._may_be_accepted:
             return []
-        return self.missing
+        return self.pending_ids
 
     @property
     def has_data(self) -> bool:
@@ -105,9 +105,9 @@ class ResultStream(Generic[Decoded]):
         return self._stream is not None and self._stream.has_data
 
     @property
-    def silence_s(self) -> float | None:
+    def read_timeout_s(self) -> float | None:
         """How long to wait for more data."""
-        return self._reader.silence_s(self._deadline)
+        return self._reader.read_timeout_s(self._deadline)
 
     def fileno(self) -> int:
         """The descriptor of the open connection, for `poll`."""
@@ -117,7 +117,7 @@ class ResultStream(Generic[Decoded]):
     def open(self) -> None:
         """Send the request, unless a stream is open. Raises ApiError, NoDaemon, TimeoutError."""
         if self._stream is None:
-            self._stream = self._transport.open(self._reader.next_call(self._deadline), self._deadline)
+            self._stream = self._transport.open(self._reader.next_request(self._deadline), self._deadline)
             self._may_be_accepted = True
 
     def read(self) -> list[Decoded]:
@@ -125,20 +125,20 @@ class ResultStream(Generic[Decoded]):
         self.open()
         assert self._stream is not None
         try:
-            data = self._stream.read(self.silence_s)
+            data = self._stream.read(self.read_timeout_s)
             results = self._reader.feed(data)
         except TimeoutError:
-            self._deadline.left_s()  # Raises, unless this was one step of a long wait.
+            self._deadline.remaining_s()  # Raises, unless this was one step of a long wait.
             return []
         except (ConnectionLost, ApiError) as error:
             self.close()
-            pause_s = self._retry_budget.pause_s(error, self._deadline)
-            if self._transport.on_trouble is not None:
-                self._transport.on_trouble(error)
-            time.sleep(pause_s)
+            delay_s = self._retry_budget.delay_or_raise(error, self._deadline)
+            if self._transport.on_retry is not None:
+                self._transport.on_retry(error)
+            time.sleep(delay_s)
             return []
         if self._reader.has_progressed:
-            self._retry_budget.restore()
+            self._retry_budget.reset()
         if self.is_done:
             self._stream.finish()
             self._stream = None
@@ -163,11 +163,11 @@ class ResultStream(Generic[Decoded]):
         Either the daemon's wait expired, or a task does not exist, which raises ApiError.
         """
         self.close()
-        self._deadline.left_s()  # Raises TimeoutError if the time is up.
+        self._deadline.remaining_s()  # Raises TimeoutError if the time is up.
         if not self._reader.has_progressed:
-            call = endpoints.task(next(iter(self._reader.pending_ids)))
-            self._transport.request(call, self._deadline)  # Raises if the task does not exist.
-            time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
+            request = endpoints.task(next(iter(self._reader.pending_ids)))
+            self._transport.request(request, self._deadline)  # Raises if the task does not exist.
+            time.sleep(self._deadline.cap_delay_s(DELAY_FIRST_S))
 
 
 class ResultReader(Generic[Decoded]):
@@ -179,28 +179,28 @@ class ResultReader(Generic[Decoded]):
     def __init__(self, chunk: Chunk, decode: Callable[[bytes], Decoded]) -> None:
         self._decode = decode
         self.pending_ids = dict.fromkeys(chunk.ids)  # IDs without a result, in order
-        self._on_news = chunk.on_news
+        self._on_progress = chunk.on_progress
         self._submission = chunk.body  # the tasks to submit; None once they are accepted
         self._line_splitter = LineSplitter()
         self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_sent_request = False
         self._ends_at_deadline = False  # whether the daemon ends its response at the deadline
 
-    def next_call(self, deadline: Deadline) -> HttpRequest:
+    def next_request(self, deadline: Deadline) -> HttpRequest:
         """Return the next request: first the submission, then waits for the outstanding results.
 
         Raises TimeoutError after the deadline. The first wait is always sent, because the tasks may have already
         finished.
         """
         is_first_wait = self._submission is None and not self._has_sent_request
-        left_s = deadline.silence_s(0.0) if is_first_wait else deadline.left_s()
+        remaining_s = deadline.read_timeout_s(0.0) if is_first_wait else deadline.remaining_s()
         self._line_splitter = LineSplitter()
         self.has_progressed = False
         self._has_sent_request = True
         self._ends_at_deadline = self._submission is None
         if self._submission is not None:
             return endpoints.submit(self._submission, is_stream=True)
-        return endpoints.wait(list(self.pending_ids), left_s)
+        return endpoints.wait(list(self.pending_ids), remaining_s)
 
     def withdraw(self, task_ids: Collection[str]) -> None:
         """Drop these tasks from the submission and stop waiting for them. A no-op once the submission is accepted."""
@@ -210,13 +210,13 @@ class ResultReader(Generic[Decoded]):
         self._submission = endpoints.encode(remaining)
         self.pending_ids = dict.fromkeys(task["id"] for task in remaining)
 
-    def silence_s(self, deadline: Deadline) -> float | None:
+    def read_timeout_s(self, deadline: Deadline) -> float | None:
         """Return the timeout for the next read: the time remaining, but never zero. None without a deadline.
 
         After the deadline, data that has already arrived is still read. A wait gets RESPONSE_S_MIN, because the daemon
         ends that response at the deadline, and the end needs time to arrive.
         """
-        return deadline.silence_s(ANSWER_S if self._ends_at_deadline else RECEIVED_S)
+        return deadline.read_timeout_s(RESPONSE_S_MIN if self._ends_at_deadline else BUFFERED_READ_S)
 
     def feed(self, data: bytes) -> list[Decoded]:
         """Parse more bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
@@ -236,7 +236,7 @@ class ResultReader(Generic[Decoded]):
         document = json.loads(line)
         if "ids" in document:
             self._submission = None  # The tasks are accepted, so further requests only wait for results.
-        if news := document.get("count") or document.get("progress"):
+        if progress := document.get("count") or document.get("progress"):
             self.has_progressed = True
-            if self._on_news is not None:
-                self._on_news(document["id"], news)
+            if self._on_progress is not None:
+                self._on_progress(document["id"], progress)

@@ -8,24 +8,24 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from taskd.client.answers import Result
+from taskd.client.responses import Result
 from taskd.schema.tasks import UNFINISHED
-from taskd.util.formats.causes import causes_of, own_values
-from taskd.util.formats.placeholders import parameters_text
+from taskd.util.formats.causes import causes_of, placeholder_values
+from taskd.util.formats.placeholders import format_parameters
 from taskd.util.formats.sizes import format_size
 
 Row = dict[str, Any]
 
-OWN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
-FROM_OUTPUT = "output."  # prefix of metric columns
+BUILT_IN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
+METRIC_PREFIX = "output."  # prefix of metric columns
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see util/formats/python_json.py
-NAMED_MAX = 3  # array tasks listed in one failure line
+LISTED_MAX = 3  # array tasks listed in one failure line
 WASTE_FACTOR = 4  # An array is over-reserved if its largest task used less than the reservation divided by this.
 WASTED_BYTES_MIN = 512 << 20
 
 
-def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
+def make_row(result: Result, metric_prefix: str = METRIC_PREFIX) -> Row:
     """Return one array task's table row.
 
     The columns are `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and `reason` if
@@ -36,39 +36,39 @@ def row_of(result: Result, metric_prefix: str = FROM_OUTPUT) -> Row:
     """
     row: Row = {"index": result.index}
     for name, text in result.parameters.items():
-        row[f"parameter.{name}" if name in OWN_COLUMNS else name] = text
+        row[f"parameter.{name}" if name in BUILT_IN_COLUMNS else name] = text
     row["state"] = result.state
     row["seconds"] = result.seconds
     row["memory_peak"] = result.memory_peak
     if result.result is not None:
         values = result.result if isinstance(result.result, dict) else {"result": result.result}
         for key, value in values.items():
-            if key not in row and key not in OWN_COLUMNS:
+            if key not in row and key not in BUILT_IN_COLUMNS:
                 row[key] = NOT_FINITE.get(value, value) if isinstance(value, str) else value
-            elif key not in result.parameters or not _is_same(result.parameters[key], value):
+            elif key not in result.parameters or not _repeats_parameter(result.parameters[key], value):
                 row[f"result.{key}"] = value
     for name, value in result.metrics.items():
-        if name not in result.parameters or not _is_same(result.parameters[name], value):
-            prefix = FROM_OUTPUT if name in row or name in OWN_COLUMNS else metric_prefix
+        if name not in result.parameters or not _repeats_parameter(result.parameters[name], value):
+            prefix = METRIC_PREFIX if name in row or name in BUILT_IN_COLUMNS else metric_prefix
             row[prefix + name] = float(value)
     if result.worker_name is not None and result.state in UNFINISHED:
         row["worker_name"] = result.worker_name
     if result.state != "succeeded":
-        reason = reason_of(result) or result.note
+        reason = failure_reason(result) or result.note
         if reason:
             row["reason"] = reason
     return row
 
 
-def _is_same(text: str, value: object) -> bool:
+def _repeats_parameter(text: str, value: object) -> bool:
     """Whether a value only repeats the text of a parameter, as 0.001 repeats "1e-3"."""
     if text == str(value):
         return True
-    number = number_of(text)
+    number = parse_number(text)
     return number is not None and number == value
 
 
-def number_of(value: object) -> float | None:
+def parse_number(value: object) -> float | None:
     """Convert a number, or text such as "1e-3", to a number. Integers keep all digits. None for NaN and other
     values.
     """
@@ -91,12 +91,12 @@ def columns_of(rows: Iterable[Row]) -> list[str]:
     return sorted(columns, key=lambda column: (column == "reason", column == "worker_name"))
 
 
-def equal_columns(rows: Sequence[Row]) -> list[str]:
+def find_constant_columns(rows: Sequence[Row]) -> list[str]:
     """Return the parameter and result columns that have the same value in every row; empty for fewer than two rows."""
     if len(rows) < 2:
         return []
     filled = [column for column, value in rows[0].items() if value is not None]
-    candidates = [column for column in filled if column not in OWN_COLUMNS]
+    candidates = [column for column in filled if column not in BUILT_IN_COLUMNS]
     return [column for column in candidates if not varies(rows, column)]
 
 
@@ -112,7 +112,7 @@ def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) 
     rest: list[Row] = []
     for row in rows:
         value = row.get(column)
-        if (number := number_of(value)) is not None:
+        if (number := parse_number(value)) is not None:
             numbers.append((number, row))
         elif value is None or isinstance(value, float):
             rest.append(row)
@@ -126,7 +126,7 @@ def sorted_by(rows: Sequence[Row], column: str, *, is_descending: bool = False) 
 # -- Summary of a finished array ---------------------------------------------------------------------------------------
 
 
-def reason_of(result: Result) -> str:
+def failure_reason(result: Result) -> str:
     """Return why a task did not succeed, in one line. Empty if it has not finished."""
     if result.state in UNFINISHED:
         return ""
@@ -147,30 +147,32 @@ def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:
     """
     groups = defaultdict[str, list[Result]](list)
     failures = [result for result in results if result.state not in (*UNFINISHED, "succeeded", "cancelled")]
-    causes = [reason_of(result) or result.state for result in failures]
+    causes = [failure_reason(result) or result.state for result in failures]
     if len(set(causes)) > 1:
-        causes = causes_of([(text, _own_values(result, text)) for text, result in zip(causes, failures, strict=True)])
+        causes = causes_of(
+            [(text, _values_in_message(result, text)) for text, result in zip(causes, failures, strict=True)]
+        )
     for result, cause in zip(failures, causes, strict=True):
-        has_own_code = result.reason and result.exit_code not in (None, 0, 1)
-        groups[f"{cause} (exit code {result.exit_code})" if has_own_code else cause].append(result)
+        has_specific_code = result.reason and result.exit_code not in (None, 0, 1)
+        groups[f"{cause} (exit code {result.exit_code})" if has_specific_code else cause].append(result)
     ordered = sorted(groups.items(), key=lambda pair: -len(pair[1]))
-    lines = [f"{_name_entries(failed, results)} failed: {reason}" for reason, failed in ordered[:reasons_max]]
+    lines = [f"{_describe_failed(failed, results)} failed: {reason}" for reason, failed in ordered[:reasons_max]]
     if rest := sum(len(failed) for _, failed in ordered[reasons_max:]):
         lines.append(f"{rest:,} more failed with other messages")
     return lines
 
 
-def _own_values(result: Result, message: str) -> dict[str, str]:
+def _values_in_message(result: Result, message: str) -> dict[str, str]:
     """Return the array task's values that occur in its error message, by placeholder, to group similar errors.
 
     Empty for a message generated by `failure_reason`, such as "exit code 3", which contains a value only by
     coincidence.
     """
-    values = own_values(result.parameters, result.index) if result.reason or result.error else {}
+    values = placeholder_values(result.parameters, result.index) if result.reason or result.error else {}
     return {placeholder: value for placeholder, value in values.items() if value in message}
 
 
-def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
+def _describe_failed(failed: Sequence[Result], results: Sequence[Result]) -> str:
     """Describe the failed tasks among all `results`: by what they share ("all 4 with lr=0.1"), or as a list."""
     if len(failed) == len(results) > 1:
         return f"all {len(failed):,}"
@@ -178,13 +180,13 @@ def _name_entries(failed: Sequence[Result], results: Sequence[Result]) -> str:
         shared = _distinctive_parameters(failed, results)
         if shared:
             matching_count = sum(shared.items() <= result.parameters.items() for result in results)
-            which = parameters_text(shared)
+            shared_text = format_parameters(shared)
             if matching_count == len(failed):
-                return f"all {matching_count:,} with {which}"
-            if len(failed) > NAMED_MAX:
-                return f"{len(failed):,} of the {matching_count:,} with {which}"
-    names = [parameters_text(result.parameters) or f".{result.index}" for result in failed[:NAMED_MAX]]
-    more = f" and {len(failed) - NAMED_MAX:,} more" if len(failed) > NAMED_MAX else ""
+                return f"all {matching_count:,} with {shared_text}"
+            if len(failed) > LISTED_MAX:
+                return f"{len(failed):,} of the {matching_count:,} with {shared_text}"
+    names = [format_parameters(result.parameters) or f".{result.index}" for result in failed[:LISTED_MAX]]
+    more = f" and {len(failed) - LISTED_MAX:,} more" if len(failed) > LISTED_MAX else ""
     return ", ".join(names) + more
 
 
@@ -193,13 +195,13 @@ def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result])
     nothing.
     """
 
-    def is_in_all(entries: Sequence[Result], name: str, text: str) -> bool:
-        return all(entry.parameters.get(name) == text for entry in entries)
+    def is_in_every(tasks: Sequence[Result], name: str, text: str) -> bool:
+        return all(task.parameters.get(name) == text for task in tasks)
 
     return {
         name: text
         for name, text in failed[0].parameters.items()
-        if is_in_all(failed, name, text) and not is_in_all(results, name, text)
+        if is_in_every(failed, name, text) and not is_in_every(results, name, text)
     }
 
 

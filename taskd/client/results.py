@@ -6,16 +6,16 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from taskd.client.answers import Result
 from taskd.client.arrays import is_array
 from taskd.client.endpoints import Chunk
+from taskd.client.responses import Result
 
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
 # Maximum in-flight tasks per `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
-HELD_TASKS_MAX = 20_000  # Results waiting for an earlier result. Above this, no more tasks are submitted.
+BUFFERED_RESULTS_MAX = 20_000  # Results waiting for an earlier result. Above this, no more tasks are submitted.
 
 
 class TaskReference(Generic[_Client]):
@@ -43,7 +43,7 @@ class TaskReference(Generic[_Client]):
         return f"<{type(self).__name__} {self.id}{state}>"
 
 
-def final_result(handle: TaskReference[Any]) -> Result | None:
+def cached_final_result(handle: TaskReference[Any]) -> Result | None:
     """Return the cached result of a handle, or None if the daemon must be queried.
 
     For a sweep this clears the cache and returns None, because a retry may have reopened the sweep.
@@ -60,7 +60,7 @@ class DoneAndPending(NamedTuple, Generic[AnyHandle]):
     pending: list[AnyHandle]
 
     @classmethod
-    def of(cls, handles: Sequence[AnyHandle]) -> DoneAndPending[AnyHandle]:
+    def partition(cls, handles: Sequence[AnyHandle]) -> DoneAndPending[AnyHandle]:
         """Divide handles by whether their result is known."""
         done = [handle for handle in handles if handle.known_result is not None]
         pending = [handle for handle in handles if handle.known_result is None]
@@ -76,7 +76,7 @@ class MapWindow:
     def __init__(self, chunks: Iterator[Chunk], is_ordered: bool) -> None:
         self._chunks = chunks
         self._is_ordered = is_ordered
-        self._open_count = 0
+        self._in_flight_count = 0
         self._is_exhausted = False
         self._pending_ids: deque[str] = deque()  # IDs whose result has not been returned yet, in order
         self._reorder_buffer: dict[str, Result] = {}
@@ -87,14 +87,14 @@ class MapWindow:
         """Whether another chunk can be submitted."""
         return (
             not self._is_exhausted
-            and self._open_count < WINDOW_TASKS_MAX
-            and len(self._reorder_buffer) < HELD_TASKS_MAX
+            and self._in_flight_count < WINDOW_TASKS_MAX
+            and len(self._reorder_buffer) < BUFFERED_RESULTS_MAX
         )
 
     @property
     def is_done(self) -> bool:
         """Whether all tasks have been submitted and all results have arrived."""
-        return self._is_exhausted and not self._open_count
+        return self._is_exhausted and not self._in_flight_count
 
     def next_chunk(self) -> Chunk | None:
         """Return the next tasks to submit, or None if there are no more."""
@@ -102,7 +102,7 @@ class MapWindow:
         if chunk is None:
             self._is_exhausted = True
             return None
-        self._open_count += len(chunk.ids)
+        self._in_flight_count += len(chunk.ids)
         self._call_counts = chunk.calls or self._call_counts
         if self._is_ordered:
             self._pending_ids.extend(chunk.ids)
@@ -110,11 +110,11 @@ class MapWindow:
 
     def on_results(self, results: list[Result]) -> list[Result]:
         """Add task results, and return those that are ready for the caller, one per call."""
-        due = self._release_in_order(results)
+        ready = self._release_in_order(results)
         if self._call_counts is None:
-            return due
+            return ready
         call_results: list[Result] = []
-        for result in due:
+        for result in ready:
             call_count = self._call_counts.pop(result.id)
             call_results += result.each(call_count)
         return call_results
@@ -124,11 +124,11 @@ class MapWindow:
 
         With `is_ordered`, a result is held until those of all earlier tasks have arrived.
         """
-        self._open_count -= len(results)
+        self._in_flight_count -= len(results)
         if not self._is_ordered:
             return results
         self._reorder_buffer.update((result.id, result) for result in results)
-        due = []
+        ready = []
         while self._pending_ids and self._pending_ids[0] in self._reorder_buffer:
-            due.append(self._reorder_buffer.pop(self._pending_ids.popleft()))
-        return due
+            ready.append(self._reorder_buffer.pop(self._pending_ids.popleft()))
+        return ready

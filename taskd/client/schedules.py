@@ -64,7 +64,7 @@ class Scheduled(Generic[Sent]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        return self._put(submission.head(submission.task_type(task), self._options, params=params))
+        return self._put(submission.encode_head(submission.task_type(task), self._options, params=params))
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Sent:
         """Create the schedule, with a command as its task.
@@ -83,8 +83,8 @@ class Scheduled(Generic[Sent]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        wanted = {**self._options, **submission.checked(options)}
-        return self._put(submission.command(command, self._files.named(wanted, command=command)))
+        task_options = {**self._options, **submission.validate_options(options)}
+        return self._put(submission.command_head(command, self._files.named(task_options, command=command)))
 
     def _put(self, head: bytes) -> Sent:
         """Create or replace the schedule. `head` is the JSON of its task, without the closing brace."""

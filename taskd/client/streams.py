@@ -8,9 +8,9 @@ import time
 from collections.abc import Generator, Iterable
 from socket import socket
 
-from taskd.client.answers import Result, decode_wait_line
 from taskd.client.errors import ApiError
-from taskd.client.request import FULL_DELAY_S, Deadline, RetryBudget
+from taskd.client.request import OVERLOADED_DELAY_S, Deadline, RetryBudget
+from taskd.client.responses import Result, decode_wait_line
 from taskd.client.result_stream import ResultStream
 from taskd.client.results import MapWindow
 from taskd.client.transport import Transport
@@ -49,10 +49,10 @@ class ResultMultiplexer:
                 results = stream.read()
                 if stream.is_done:
                     self._streams.remove(stream)
-                due = self._window.on_results(results)
+                ready_results = self._window.on_results(results)
                 if results:
                     self.fill()
-                yield from due
+                yield from ready_results
         finally:
             self.close()
 
@@ -73,11 +73,11 @@ class ResultMultiplexer:
             try:
                 stream.open()
             except ApiError as error:
-                self._on_refusal(error, has_open_stream)
+                self._on_rejected(error, has_open_stream)
             else:
-                self._overload_retry_budget.restore()
+                self._overload_retry_budget.reset()
 
-    def _on_refusal(self, error: ApiError, has_open_stream: bool) -> None:
+    def _on_rejected(self, error: ApiError, has_open_stream: bool) -> None:
         """Back off after the daemon rejected a request as overloaded. Any other error is raised.
 
         With an open stream, the caller continues reading results. Without one, this sleeps, or raises the error if the
@@ -89,8 +89,8 @@ class ResultMultiplexer:
             delay_s = self._overload_retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise error
-            time.sleep(self._deadline.pause_s(delay_s))
-        self._overloaded_until = time.monotonic() + FULL_DELAY_S
+            time.sleep(self._deadline.cap_delay_s(delay_s))
+        self._overloaded_until = time.monotonic() + OVERLOADED_DELAY_S
 
     def _next_ready(self) -> ResultStream[Result]:
         """Wait for a stream with data to read, and return it. Raises TimeoutError."""
@@ -101,7 +101,7 @@ class ResultMultiplexer:
         if len(open_streams) == 1:
             return open_streams[0]  # This is the only stream, so its read can block.
         while not (ready := _readable_in_steps(open_streams)):
-            self._deadline.left_s()  # Raises, unless this was one step of a long wait.
+            self._deadline.remaining_s()  # Raises, unless this was one step of a long wait.
         self._streams.remove(ready[0])
         self._streams.append(ready[0])  # Round-robin: the others come first next time.
         return ready[0]
@@ -110,12 +110,12 @@ class ResultMultiplexer:
 def _readable_in_steps(streams: list[ResultStream[Result]]) -> list[ResultStream[Result]]:
     """Wait for readable streams until their timeout; empty after it. Short steps let Python notice Ctrl-C."""
     # Without a deadline, `read_timeout_s` is None for all streams.
-    left_s = max(stream.silence_s or math.inf for stream in streams)
-    while left_s > WAIT_STEP_S:
+    remaining_s = max(stream.read_timeout_s or math.inf for stream in streams)
+    while remaining_s > WAIT_STEP_S:
         if ready := readable(streams, WAIT_STEP_S):
             return ready
-        left_s -= WAIT_STEP_S
-    return readable(streams, left_s)
+        remaining_s -= WAIT_STEP_S
+    return readable(streams, remaining_s)
 
 
 def readable(
@@ -127,13 +127,13 @@ def readable(
     """
     if ready := [stream for stream in streams if stream.has_data]:
         return ready
-    by_number: dict[int, ResultStream[Result]] = {stream.fileno(): stream for stream in streams if stream.is_open}
+    by_fd: dict[int, ResultStream[Result]] = {stream.fileno(): stream for stream in streams if stream.is_open}
     with _Selector() as selector:
-        for number in by_number:
-            selector.register(number, selectors.EVENT_READ)
+        for fd in by_fd:
+            selector.register(fd, selectors.EVENT_READ)
         if wakeup is not None:
             selector.register(wakeup, selectors.EVENT_READ)
-        found = [key.fd for key, _ in selector.select(timeout_s)]
-    if wakeup is not None and wakeup.fileno() in found:
+        ready_fds = [key.fd for key, _ in selector.select(timeout_s)]
+    if wakeup is not None and wakeup.fileno() in ready_fds:
         wakeup.recv(1)
-    return [by_number[number] for number in found if number in by_number]
+    return [by_fd[fd] for fd in ready_fds if fd in by_fd]

@@ -14,18 +14,18 @@ from datetime import date, datetime, timedelta
 from itertools import islice
 from typing import Any, Literal, TypedDict
 
-from taskd.client.answers import decode_acted
-from taskd.client.arrays import packed
+from taskd.client.arrays import pack_items
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.draft import TaskDraft
-from taskd.client.endpoints import Chunk, OnNews, lists_of
-from taskd.client.grid import check_use
+from taskd.client.endpoints import Chunk, ProgressCallback, batch_bodies
+from taskd.client.grid import check_parameter_use
 from taskd.client.ids import new_id
+from taskd.client.responses import decode_affected
 from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.util.formats.json_form import to_json
 from taskd.util.formats.limits import IDS_MAX
-from taskd.util.formats.values import in_local_zone
+from taskd.util.formats.values import with_local_zone
 from taskd.util.system.running_task import parent_field
 
 Duration = float | str | timedelta
@@ -167,11 +167,11 @@ class Batch:
     def close(self) -> bytes:
         """Stop collecting, and return the body of the request. Raises ValueError if the tasks do not fit into it."""
         self.is_open = False
-        return next((body for _, body in lists_of(self.tasks.values(), is_linked=lambda: True)), b"[]")
+        return next((body for _, body in batch_bodies(self.tasks.values(), is_linked=lambda: True)), b"[]")
 
-    def on_accepted(self, answer: bytes) -> None:
+    def on_accepted(self, response: bytes) -> None:
         """Set the handles' IDs from the daemon's response."""
-        for handle, task_id in zip(self.tasks, decode_acted(answer).ids, strict=True):
+        for handle, task_id in zip(self.tasks, decode_affected(response).ids, strict=True):
             handle.id = task_id
 
 
@@ -180,29 +180,29 @@ def task_type(task: object) -> str:
     if isinstance(task, str):
         return task
     for name in ("task_type", "type"):
-        found = getattr(task, name, None)
-        if isinstance(found, str) and found:
-            return found
+        type_name = getattr(task, name, None)
+        if isinstance(type_name, str) and type_name:
+            return type_name
     raise TypeError(f"{task!r} is not a task: pass a handler name or a @task function; for a command: submit_command")
 
 
-def checked(options: Mapping[str, Any]) -> dict[str, Any]:
+def validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Convert options to API format. Raises TypeError for an unknown option."""
     unknown = options.keys() - OPTION_NAMES
     if unknown:
         raise TypeError(f"no such option: {', '.join(sorted(unknown))}; available: {', '.join(sorted(OPTION_NAMES))}")
-    return {name: _api_value(name, value) for name, value in options.items() if value is not None}
+    return {name: _to_api_value(name, value) for name, value in options.items() if value is not None}
 
 
-def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
+def encode_head(type: str, options: Mapping[str, Any], **payload: Any) -> bytes:
     """Encode the part that several tasks share as JSON without the closing brace. `options` must be in API format."""
-    return to_json({"type": type, **work, **parent_field(), **options}, "")[:-1]
+    return to_json({"type": type, **payload, **parent_field(), **options}, "")[:-1]
 
 
-def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
+def command_head(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
     """Encode a command's head. A list is a program with its arguments; a string is a shell command line."""
-    work = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
-    return head("command", options, **work, submit_dir=current_directory(), umask=current_umask())
+    payload = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
+    return encode_head("command", options, **payload, submit_dir=current_directory(), umask=current_umask())
 
 
 def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions) -> dict[str, Any]:
@@ -211,16 +211,16 @@ def array_fields(task: object, common: Mapping[str, Any], options: ArrayOptions)
     each = array.pop("each", None)
     params = array.pop("params", None)
     after = array.pop("after", None)
-    fields = {**common, **checked({"after": after}), "array": array}
+    fields = {**common, **validate_options({"after": after}), "array": array}
     if each is not None:
         items = _command_items(each, task, array, fields) if isinstance(task, list | tuple) else each
-        array["packed"] = packed(items, _block_json)
+        array["packed"] = pack_items(items, _block_json)
     return fields if isinstance(task, list | tuple) else {**fields, "params": params or {}}
 
 
-def array(task: object, fields: Mapping[str, Any]) -> bytes:
+def array_head(task: object, fields: Mapping[str, Any]) -> bytes:
     """Encode the head of an array of handler calls, or of a command given as a list. See `array_fields`."""
-    return command(task, fields) if isinstance(task, list | tuple) else head(task_type(task), fields)
+    return command_head(task, fields) if isinstance(task, list | tuple) else encode_head(task_type(task), fields)
 
 
 def _command_items(
@@ -230,17 +230,17 @@ def _command_items(
 
     The keys of the first dict are stored in `array["names"]`, and a warning is logged if the command misuses them.
     """
-    for number, item in enumerate(each, 1):
-        if number == 1 and isinstance(item, Mapping):
+    for position, item in enumerate(each, 1):
+        if position == 1 and isinstance(item, Mapping):
             array["names"] = list(item)
-            if note := check_use(list(item), TaskDraft.from_options({**fields, "argv": argv})):
+            if note := check_parameter_use(list(item), TaskDraft.from_options({**fields, "argv": argv})):
                 logging.getLogger("taskd").warning("%s", note)
         if "names" not in array:
             yield str(item)
         elif isinstance(item, Mapping) and item.keys() == set(array["names"]):
             yield [str(item[name]) for name in array["names"]]
         else:
-            raise ValueError(f"item {number} of `each` must be a dict with the keys {', '.join(array['names'])}")
+            raise ValueError(f"item {position} of `each` must be a dict with the keys {', '.join(array['names'])}")
 
 
 def _block_json(items: list[Any]) -> bytes:
@@ -255,16 +255,20 @@ def _block_json(items: list[Any]) -> bytes:
         raise
 
 
-def http(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
+def http_head(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
     """Encode the head of a task that calls an HTTP service. `common` has the client's options, in API format."""
-    others: dict[str, Any] = {**options}
-    target = {"url": url, "method": others.pop("method", "POST"), "headers": dict(others.pop("headers", None) or {})}
-    target["expect_status"] = list(others.pop("expect_status", ()))
-    work = {"http": target} if params is None else {"http": target, "params": params}
-    return head("http", {**common, **checked(others)}, **work)
+    remaining_options: dict[str, Any] = {**options}
+    target = {
+        "url": url,
+        "method": remaining_options.pop("method", "POST"),
+        "headers": dict(remaining_options.pop("headers", None) or {}),
+    }
+    target["expect_status"] = list(remaining_options.pop("expect_status", ()))
+    payload = {"http": target} if params is None else {"http": target, "params": params}
+    return encode_head("http", {**common, **validate_options(remaining_options)}, **payload)
 
 
-def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
+def encode_task(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
     """Return a new task ID, and the task's complete JSON."""
     task_id = new_id()
     if params is None:
@@ -278,10 +282,10 @@ def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
     """Encode the head of tasks that each make `calls` calls to a handler. Raises ValueError."""
     if calls < 1:
         raise ValueError(f"a chunk needs at least one call, not {calls}")
-    return head(task_type(task), options, **({"many": True} if calls > 1 else {}))
+    return encode_head(task_type(task), options, **({"many": True} if calls > 1 else {}))
 
 
-def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> Iterator[Chunk]:
+def make_chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> Iterator[Chunk]:
     """Split tasks that differ only in their params into requests of bounded size.
 
     Each task makes `calls` calls. `params` is consumed lazily. Raises TypeError for a value that is not
@@ -289,43 +293,43 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
     """
     ids: list[str] = []
     call_counts: dict[str, int] = {}
-    rest = iter(params)
+    remaining = iter(params)
 
     def tasks() -> Iterator[bytes]:
-        items = rest if calls == 1 else iter(lambda: list(islice(rest, calls)), [])
+        items = remaining if calls == 1 else iter(lambda: list(islice(remaining, calls)), [])
         for item in items:
-            task_id, task = one(head, item)
+            task_id, task = encode_task(head, item)
             ids.append(task_id)
             if calls > 1:
                 call_counts[task_id] = len(item)
             yield task
 
-    for count, body in lists_of(tasks()):
+    for count, body in batch_bodies(tasks()):
         yield Chunk(ids[:count], body, calls=call_counts or None)
         del ids[:count]
 
 
-def groups_of(ids: Iterable[str], on_news: OnNews | None = None) -> Iterator[Chunk]:
+def chunk_ids(ids: Iterable[str], on_progress: ProgressCallback | None = None) -> Iterator[Chunk]:
     """Split the IDs of submitted tasks into chunks that each fit into one request."""
-    rest = iter(ids)
-    while group := list(islice(rest, IDS_MAX)):
-        yield Chunk(group, body=None, on_news=on_news)
+    remaining = iter(ids)
+    while group := list(islice(remaining, IDS_MAX)):
+        yield Chunk(group, body=None, on_progress=on_progress)
 
 
-def _api_value(name: str, value: Any) -> Any:
+def _to_api_value(name: str, value: Any) -> Any:
     """Convert the Python value of the option `name` to API format."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, datetime):
         return value.timestamp()  # Without a time zone it is local time, as usual in Python.
     if name == "at" and isinstance(value, str | date):
-        return in_local_zone(str(value), time.time())
+        return with_local_zone(str(value), time.time())
     if name == "after":
         return [task if isinstance(task, str) else task.id for task in value]
     if name == "backoff":
         if not isinstance(value, Mapping):
             return {"initial": value}
-        return {part: _api_value(part, amount) for part, amount in value.items()}
+        return {part: _to_api_value(part, amount) for part, amount in value.items()}
     if name == "notify":
         return notify_address(value)
     if name == "cwd":

@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, TypeVar
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
 from taskd.client.http1 import READ_BYTES, ResponseReader, encode_request
 from taskd.client.request import (
-    CLOSED,
-    ENDLESS,
+    CLOSED_MESSAGE,
     ERROR_BYTES_MAX,
     FINISH_S,
-    IDLE_MAX,
+    IDLE_CONNECTIONS_MAX,
+    NO_DEADLINE,
     TIMEOUT_S,
     Deadline,
     HttpRequest,
     LineSplitter,
     RetryBudget,
-    error_from,
-    trouble_connecting,
+    connect_error,
+    parse_error,
 )
 from taskd.client.windows import WAIT_STEP_S
 from taskd.util.system.paths import find_access, find_socket
@@ -36,7 +36,7 @@ from taskd.util.system.paths import find_access, find_socket
 if TYPE_CHECKING:
     from taskd.client.remote import Remote
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 Release = Callable[[socket.socket], None]
@@ -50,7 +50,7 @@ class Stream:
         self._reader = reader
         self._body_parts = deque(parts)
         self._release = release
-        self._is_cut_off = False
+        self._is_aborted = False
         self._release_if_complete()
 
     @property
@@ -65,7 +65,7 @@ class Stream:
         """Return the file descriptor for select and poll, while `has_data` is false."""
         connection = self._connection
         if connection is None:
-            raise ValueError(CLOSED)
+            raise ValueError(CLOSED_MESSAGE)
         return connection.fileno()
 
     def read(self, timeout_s: float | None = None) -> bytes:
@@ -75,9 +75,9 @@ class Stream:
         before the end.
         """
         while not self._body_parts:
-            if self._is_cut_off and not (self._reader.is_complete and self._reader.is_reusable):
+            if self._is_aborted and not (self._reader.is_complete and self._reader.is_reusable):
                 self.close()
-                raise ValueError(CLOSED)  # A body that ends with its connection may be incomplete.
+                raise ValueError(CLOSED_MESSAGE)  # A body that ends with its connection may be incomplete.
             if self._connection is None:
                 return b""
             try:
@@ -86,7 +86,7 @@ class Stream:
                 raise
             except BaseException as error:
                 self.close()
-                if not (self._is_cut_off and isinstance(error, ConnectionLost)):
+                if not (self._is_aborted and isinstance(error, ConnectionLost)):
                     raise
             self._release_if_complete()
         return self._body_parts.popleft()
@@ -115,10 +115,10 @@ class Stream:
         if connection is not None:
             connection.close()
 
-    def cut_off(self) -> None:
+    def abort(self) -> None:
         """Stop reading because the client is closed, even if another thread is reading now."""
         if (connection := self._connection) is not None:
-            self._is_cut_off = True
+            self._is_aborted = True
             # This wakes the reading thread, which then closes the connection. If we closed it here, a new connection
             # could get its descriptor during that read. The TLS socket's own shutdown() would disturb the read too.
             with suppress(OSError):
@@ -144,7 +144,7 @@ class Stream:
                 connection.close()
 
 
-class AnyTransport:
+class BaseTransport:
     """The base class of Transport and AsyncTransport: where the daemon is, and whether it has responded."""
 
     def __init__(self, socket_path: str | None, access: str | None, retry_timeout_s: float) -> None:
@@ -153,7 +153,7 @@ class AnyTransport:
         self._path: str | None = None
         self._remote: Remote | None = None
         self.retry_timeout_s = retry_timeout_s
-        self._has_answered = False
+        self._has_responded = False
         self._is_closed = False
 
     @property
@@ -171,23 +171,23 @@ class AnyTransport:
 
     def expect_daemon(self) -> None:
         """Wait for an absent daemon even on the first request, as if it had responded before."""
-        self._has_answered = True
+        self._has_responded = True
 
-    def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
+    def _timeout_error(self, request: HttpRequest, deadline: Deadline) -> NoDaemon:
         """Return the error for a daemon that was silent for longer than the request allows."""
-        deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
-        text = f"the daemon at {self.path} did not respond within {call.timeout_s or TIMEOUT_S:g} s"
-        if (call.method, call.target.partition("?")[0]) == ("POST", "/v1/tasks"):
-            text += ". It may still accept the tasks: check `taskd list` before you submit them again"
-        return NoDaemon(text)
+        deadline.remaining_s()  # Raises TimeoutError if the caller's own deadline has passed.
+        message = f"the daemon at {self.path} did not respond within {request.timeout_s or TIMEOUT_S:g} s"
+        if (request.method, request.target.partition("?")[0]) == ("POST", "/v1/tasks"):
+            message += ". It may still accept the tasks: check `taskd list` before you submit them again"
+        return NoDaemon(message)
 
     def _connect_error(self, error: OSError) -> NoDaemon | OSError:
         """Return the error for a daemon socket that cannot be reached."""
-        missing = NoDaemon(f"the daemon on {self.path} is no longer responding ({error.strerror or error})")
-        return trouble_connecting(error, missing)
+        no_daemon = NoDaemon(f"the daemon on {self.path} is no longer responding ({error.strerror or error})")
+        return connect_error(error, no_daemon)
 
 
-class Transport(AnyTransport):
+class Transport(BaseTransport):
     """Sends requests to one daemon. Thread-safe.
 
     Args:
@@ -203,10 +203,10 @@ class Transport(AnyTransport):
         *,
         access: str | None = None,
         retry_timeout_s: float = 0.0,
-        on_trouble: Callable[[TaskdError], None] | None = None,
+        on_retry: Callable[[TaskdError], None] | None = None,
     ) -> None:
         super().__init__(socket_path, access, retry_timeout_s)
-        self.on_trouble = on_trouble
+        self.on_retry = on_retry
         self._lock = threading.RLock()  # Reentrant, because a signal handler may cancel a task.
         self._idle_connections: list[socket.socket] = []
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
@@ -217,29 +217,29 @@ class Transport(AnyTransport):
         """Whether an access file leads to a daemon on another machine."""
         return find_access(self._access, self._given_path) is not None
 
-    def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
+    def request(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> bytes:
         """Send a request and return the whole response body.
 
         Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError after the deadline, which covers all
         retries.
         """
-        return self._with_retries(call, deadline, lambda call: self._open(call).read_all(call.timeout_s))
+        return self._with_retries(request, deadline, lambda request: self._open(request).read_all(request.timeout_s))
 
-    def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Stream:
+    def open(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> Stream:
         """Send a request and return the response as a stream once its head arrives. Raises as `request` does."""
-        return self._with_retries(call, deadline, self._open)
+        return self._with_retries(request, deadline, self._open)
 
-    def lines(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Iterator[bytes]:
+    def lines(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> Iterator[bytes]:
         """Yield a response's lines as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
-        with self.open(call, deadline) as stream:
-            while data := stream.read(call.timeout_s):
+        with self.open(request, deadline) as stream:
+            while data := stream.read(request.timeout_s):
                 yield from lines.feed(data)
 
-    def lines_or_silence(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
+    def lines_or_silence(self, request: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
         """Yield a response's lines as they arrive, and None after every `quiet_s` seconds without data."""
         lines = LineSplitter()
-        with self.open(call) as stream:
+        with self.open(request) as stream:
             while True:
                 try:
                     data = stream.read(quiet_s)
@@ -253,7 +253,7 @@ class Transport(AnyTransport):
     def close(self) -> None:
         """Close all connections, including those of open streams. Later requests raise ValueError."""
         with self._lock:
-            self._forget_inherited_connections()
+            self._drop_inherited_connections()
             self._is_closed = True
             idle = self._idle_connections
             self._idle_connections = []
@@ -261,7 +261,7 @@ class Transport(AnyTransport):
         for connection in idle:
             connection.close()
         for stream in streams:
-            stream.cut_off()
+            stream.abort()
 
     def __enter__(self) -> Transport:
         return self
@@ -269,73 +269,75 @@ class Transport(AnyTransport):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _with_retries(self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Answer]) -> Answer:
+    def _with_retries(
+        self, request: HttpRequest, deadline: Deadline, send: Callable[[HttpRequest], Response]
+    ) -> Response:
         """Call `send`, retrying after transient errors until `retry_timeout_s` or the deadline has passed."""
         retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
-                return attempt(deadline.bounded(call))
+                return send(deadline.limit_timeout(request))
             except TimeoutError:
-                raise self._timeout_error(call, deadline) from None
+                raise self._timeout_error(request, deadline) from None
             except (ApiError, NoDaemon) as error:
-                pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
-                if self.on_trouble is not None:
-                    self.on_trouble(error)
-                time.sleep(pause_s)
+                delay_s = retry_budget.delay_or_raise(error, deadline, request.is_repeatable, self._has_responded)
+                if self.on_retry is not None:
+                    self.on_retry(error)
+                time.sleep(delay_s)
 
-    def _open(self, call: HttpRequest) -> Stream:
+    def _open(self, request: HttpRequest) -> Stream:
         """Send a request and return its response. Only an idempotent request may use an idle connection."""
         if self._is_closed:
-            raise ValueError(CLOSED)
-        if call.is_repeatable:
+            raise ValueError(CLOSED_MESSAGE)
+        if request.is_repeatable:
             # An idle connection may have been closed by the peer. If so, try the next one.
-            while (kept := self._take_idle()) is not None:
+            while (idle_connection := self._take_idle()) is not None:
                 try:
-                    return self._exchange(kept, call)
+                    return self._exchange(idle_connection, request)
                 except ConnectionLost:
                     continue
-        return self._exchange(self._connect(min(call.timeout_s or TIMEOUT_S, TIMEOUT_S)), call)
+        return self._exchange(self._connect(min(request.timeout_s or TIMEOUT_S, TIMEOUT_S)), request)
 
-    def _exchange(self, connection: socket.socket, call: HttpRequest) -> Stream:
+    def _exchange(self, connection: socket.socket, request: HttpRequest) -> Stream:
         """Send a request and read the head of its response."""
         try:
-            connection.settimeout(call.timeout_s)
+            connection.settimeout(request.timeout_s)
             reader = ResponseReader()
             body_parts: list[bytes] = []
             header = "" if self._remote is None else f"Authorization: {self._remote.authorization}\r\n"
-            if call.send is not None:
+            if request.send is not None:
                 header += "Expect: 100-continue\r\n"  # Lets the daemon reject the upload before its first byte.
             is_upload_sent = False
             try:
-                connection.sendall(encode_request(call.method, call.target, call.body, header, call.size))
-                while call.send is not None and not (reader.has_continue or reader.status):
-                    body_parts += _receive(connection, reader, call.timeout_s)
-                if call.send is not None and not reader.status:
+                connection.sendall(encode_request(request.method, request.target, request.body, header, request.size))
+                while request.send is not None and not (reader.has_continue or reader.status):
+                    body_parts += _receive(connection, reader, request.timeout_s)
+                if request.send is not None and not reader.status:
                     with connection.makefile("wb") as file:
-                        call.send(file)
+                        request.send(file)
                     is_upload_sent = True
             except TimeoutError:
                 raise
             except OSError:
                 pass  # A daemon that rejects a body may stop reading it. Its response gives the reason.
             while not reader.status:
-                body_parts += _receive(connection, reader, call.timeout_s)
-            if call.send is not None and not is_upload_sent:
+                body_parts += _receive(connection, reader, request.timeout_s)
+            if request.send is not None and not is_upload_sent:
                 reader.is_reusable = False  # The daemon would read the next request as the missing body.
         except BaseException:
             connection.close()
             raise
 
-        self._has_answered = True
+        self._has_responded = True
         stream = Stream(connection, reader, body_parts, self._return_to_pool)
         with self._lock:
             self._streams.add(stream)
             is_closed = self._is_closed
         if is_closed:  # Another thread closed the client during the request.
-            stream.cut_off()
+            stream.abort()
         if reader.status >= 400:
             with stream:
-                raise error_from(reader.status, stream.read_all(call.timeout_s, ERROR_BYTES_MAX))
+                raise parse_error(reader.status, stream.read_all(request.timeout_s, ERROR_BYTES_MAX))
         return stream
 
     def _connect(self, timeout_s: float) -> socket.socket:
@@ -345,7 +347,7 @@ class Transport(AnyTransport):
         try:
             connection = socket.socket(socket.AF_UNIX)
             try:
-                connect_in_turn(connection, path, timeout_s)
+                connect_unix(connection, path, timeout_s)
             except BaseException:
                 connection.close()
                 raise
@@ -357,10 +359,10 @@ class Transport(AnyTransport):
 
     def _take_idle(self) -> socket.socket | None:
         with self._lock:
-            self._forget_inherited_connections()
+            self._drop_inherited_connections()
             return self._idle_connections.pop() if self._idle_connections else None
 
-    def _forget_inherited_connections(self) -> None:
+    def _drop_inherited_connections(self) -> None:
         """In a forked child, drop the inherited connections. Otherwise parent and child would mix their requests."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
@@ -370,7 +372,7 @@ class Transport(AnyTransport):
     def _return_to_pool(self, connection: socket.socket) -> None:
         """Keep a connection for later requests. Close it if the pool is full or closed, or after a fork."""
         with self._lock:
-            if not self._is_closed and len(self._idle_connections) < IDLE_MAX and self._pid == os.getpid():
+            if not self._is_closed and len(self._idle_connections) < IDLE_CONNECTIONS_MAX and self._pid == os.getpid():
                 self._idle_connections.append(connection)
                 return
         connection.close()
@@ -390,17 +392,17 @@ def _receive(connection: socket.socket, reader: ResponseReader, timeout_s: float
 
 def _receive_in_steps(connection: socket.socket, timeout_s: float | None) -> bytes:
     """Like `recv` with a timeout, but in short waits, between which Python notices Ctrl-C."""
-    left_s = math.inf if timeout_s is None else timeout_s
-    while left_s > WAIT_STEP_S:
+    remaining_s = math.inf if timeout_s is None else timeout_s
+    while remaining_s > WAIT_STEP_S:
         connection.settimeout(WAIT_STEP_S)
         with suppress(TimeoutError):
             return connection.recv(READ_BYTES)
-        left_s -= WAIT_STEP_S
-    connection.settimeout(left_s)
+        remaining_s -= WAIT_STEP_S
+    connection.settimeout(remaining_s)
     return connection.recv(READ_BYTES)
 
 
-def connect_in_turn(connection: socket.socket, path: str, timeout_s: float) -> None:
+def connect_unix(connection: socket.socket, path: str, timeout_s: float) -> None:
     """Connect a Unix socket, and wait up to `timeout_s` if the listener's backlog is full.
 
     Linux lets only a blocking socket wait for that, so the second try blocks, with SO_SNDTIMEO as its limit. The socket

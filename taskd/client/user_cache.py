@@ -19,13 +19,13 @@ FILE_BYTES_MAX = 4 << 20  # At this size the file is rotated, replacing the olde
 _KEY = re.compile(r"[0-9A-Za-z._-]+")
 
 
-class Records:
+class RecordCache:
     """JSON values by key, in one file. The oldest records are dropped, and so are those with an invalid key."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def remember(self, values: Mapping[str, object]) -> None:
+    def put(self, values: Mapping[str, object]) -> None:
         """Add or replace records. Does nothing if the cache cannot be written."""
         path, older = self._paths()
         lines = "".join(f"{key} {json.dumps(value)}\n" for key, value in values.items() if _KEY.fullmatch(key))
@@ -37,27 +37,27 @@ class Records:
             if is_full:
                 os.replace(path, older)
 
-    def recall(self, key: str) -> Any:
+    def get(self, key: str) -> Any:
         """Return a key's latest value, or None on a cache miss."""
         if not _KEY.fullmatch(key):
             return None
         for path in self._paths():
             with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
-                _, found, rest = (b"\n" + file.read()).rpartition(f"\n{key} ".encode())
-                if found:
+                _, separator, rest = (b"\n" + file.read()).rpartition(f"\n{key} ".encode())
+                if separator:
                     return json.loads(rest.partition(b"\n")[0])
         return None
 
-    def recall_many(self, keys: Collection[str] | None = None) -> dict[str, Any]:
+    def get_many(self, keys: Collection[str] | None = None) -> dict[str, Any]:
         """Return the latest values of those keys that are cached, by default of all keys. Reads each file once."""
-        found = {}
+        values = {}
         for path in reversed(self._paths()):
             with contextlib.suppress(OSError), open(path, encoding="ascii", errors="replace") as file:
                 for key, _, value in (line.partition(" ") for line in file):
                     if keys is None or key in keys:
                         with contextlib.suppress(ValueError):  # A full disk truncated the line.
-                            found[key] = json.loads(value)
-        return found
+                            values[key] = json.loads(value)
+        return values
 
     def _paths(self) -> tuple[str, str]:
         """Return the paths of the current file, and of the older file that it replaces when full."""

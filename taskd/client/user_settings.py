@@ -10,30 +10,30 @@ from functools import lru_cache
 from pathlib import Path
 
 from taskd.errors import ConfigError
-from taskd.util.formats.notify_address import EXAMPLE, service_of
+from taskd.util.formats.notify_address import EXAMPLE, load_notify_service
 from taskd.util.system import paths
 from taskd.util.system.private_files import read_private
 
-LINE = f'notify = "{EXAMPLE}"'
+EXAMPLE_LINE = f'notify = "{EXAMPLE}"'
 HELP = "For mail, Slack, Matrix and webhooks, see docs/how-to/notifications.md"
 
 
-def notify_address(wanted: object) -> str:
+def notify_address(value: object) -> str:
     """Return the address for the `notify` option: from the user's settings for True, and empty for False.
 
     Raises:
         ConfigError: The address is missing or invalid.
     """
-    if not wanted:
+    if not value:
         return ""
-    if isinstance(wanted, str):
-        if problem := _problem_of(wanted):
+    if isinstance(value, str):
+        if problem := _address_error(value):
             raise ConfigError(f"notify: {problem}")
-        return wanted
-    return configured_address(_problem_of)
+        return value
+    return configured_address(_address_error)
 
 
-def configured_address(problem_of: Callable[[str], str]) -> str:
+def configured_address(check_address: Callable[[str], str]) -> str:
     """Return the address in the user's settings. `check_address` returns what is wrong with an address, or "".
 
     Raises:
@@ -43,7 +43,7 @@ def configured_address(problem_of: Callable[[str], str]) -> str:
     address = _read(path).get("notify")
     if address is None:
         raise ConfigError(f"no address for notifications is set. {_advice(path)}")
-    problem = problem_of(address) if isinstance(address, str) else "the address must be text in quotes"
+    problem = check_address(address) if isinstance(address, str) else "the address must be text in quotes"
     if problem:
         raise ConfigError(f"{problem}. {_advice(path)}")
     return str(address)
@@ -60,9 +60,9 @@ def _read(path: Path) -> dict[str, object]:
 
 
 @lru_cache(maxsize=16)
-def _problem_of(address: str) -> str:
+def _address_error(address: str) -> str:
     try:
-        service_of(address)
+        load_notify_service(address)
     except ValueError as error:
         return str(error)
     return ""
@@ -70,4 +70,4 @@ def _problem_of(address: str) -> str:
 
 def _advice(path: Path) -> str:
     private = "" if sys.platform == "win32" else f"Then make the file private: chmod 600 {shlex.quote(str(path))}\n"
-    return f"Write a line like this into {path}:\n  {LINE}\n{private}{HELP}"
+    return f"Write a line like this into {path}:\n  {EXAMPLE_LINE}\n{private}{HELP}"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from taskd.client.request import Json
 
-USUAL_STEP_S = 3.0  # Every task is assigned and set up. Such a step is reported only if it takes longer than this.
+ROUTINE_STEP_S = 3.0  # Every task is assigned and set up. Such a step is reported only if it takes longer than this.
 REPEAT_S = 120.0  # A long setup step shows its progress this often.
 BRIEF_REASONS = frozenset({"Starting", "Running", "Ended"})  # These pass too quickly to be read.
-USUAL_STEPS = frozenset({"Assigned", "Setup"})
+ROUTINE_STEPS = frozenset({"Assigned", "Setup"})
 
 
 class WaitNotes:
@@ -19,21 +19,21 @@ class WaitNotes:
         self._subject = ""
         self._due_at: float | None = None  # None if there is nothing more to report about the subject
 
-    def line_for(self, why: Json, now: float) -> str:
+    def line_for(self, explanation: Json, now: float) -> str:
         """Return the line to print for an `explain` response, or "" if none is due. `now` is monotonic.
 
         A new reason is printed immediately, but a routine step only after ROUTINE_STEP_S. Only setup steps are
         repeated.
         """
-        if why["reason"] in BRIEF_REASONS:
+        if explanation["reason"] in BRIEF_REASONS:
             return ""
-        text: str = why["text"]
-        is_setup = why["reason"] == "Setup"
+        text: str = explanation["text"]
+        is_setup = explanation["reason"] == "Setup"
         subject = text.partition(": ")[0] if is_setup else text  # The number after the colon changes all the time.
         if subject != self._subject:
             self._subject = subject
-            self._due_at = now + USUAL_STEP_S if why["reason"] in USUAL_STEPS else now
+            self._due_at = now + ROUTINE_STEP_S if explanation["reason"] in ROUTINE_STEPS else now
         if self._due_at is None or now < self._due_at:
             return ""
         self._due_at = now + REPEAT_S if is_setup else None
-        return text if is_setup else f"{self._name} is {why['state']}: {text}"
+        return text if is_setup else f"{self._name} is {explanation['state']}: {text}"

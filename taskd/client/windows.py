@@ -31,10 +31,10 @@ def worker_path(path: str, field: str) -> str:
     return str(path).replace("\\", "/")
 
 
-def why_invalid(name: str, directory: str) -> str:
+def invalid_name_reason(name: str, directory: str) -> str:
     """Return why Windows would not write this archive name to a file of that name in `directory`, or ""."""
-    if found := _FORBIDDEN.search(name):
-        return f"Windows does not allow {found[0]!r} in a name"
+    if match := _FORBIDDEN.search(name):
+        return f"Windows does not allow {match[0]!r} in a name"
     parent = directory
     for part in name.split("/"):
         if part.endswith((".", " ")):
@@ -47,7 +47,7 @@ def why_invalid(name: str, directory: str) -> str:
     return ""
 
 
-def folded(path: str) -> str:
+def fold_path(path: str) -> str:
     """Normalize a path so that those that macOS or Windows may treat as equal, such as a.txt and A.txt, match."""
     return unicodedata.normalize("NFD", path).casefold()
 

@@ -36,7 +36,7 @@ def local_zone() -> str | None:
     whose clock agrees with the local clock for the next year.
     """
     known = _known_zones()
-    for name in _names_in(os.environ.get("TZ", LOCALTIME).removeprefix(":")):
+    for name in _candidate_names(os.environ.get("TZ", LOCALTIME).removeprefix(":")):
         if name in known:
             return name
     likely = [time.tzname[0]]
@@ -56,7 +56,7 @@ def _known_zones() -> list[str]:
     return sorted(files("tzdata").joinpath("zones").read_text().split())
 
 
-def _names_in(setting: str) -> Iterator[str]:
+def _candidate_names(setting: str) -> Iterator[str]:
     """Yield the possible zone names in a TZ value, which may be a path: its suffixes, longest first."""
     is_path = os.path.isabs(setting)
     parts = (os.path.realpath(setting) if is_path else setting).split("/")

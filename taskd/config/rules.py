@@ -14,15 +14,15 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.util.formats.sizes import format_size, size_bytes
+from taskd.util.formats.sizes import format_size, parse_size_bytes
 from taskd.util.formats.urls import is_http_url
-from taskd.util.formats.values import duration_s, format_duration
+from taskd.util.formats.values import format_duration, parse_duration_s
 
 PATH_BYTES_MAX = 4095  # Linux's PATH_MAX, without the terminating NUL.
 TABLE_NAMES_MAX = 64
 # Every cluster key contains this text. If a user passes a key instead of a key file path, errors must not show the key.
-KEY_MARK = "-key-v1:"
-_SWITCH = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
+KEY_MARKER = "-key-v1:"
+_BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 _ADDRESS = re.compile(r"(?:\[(?P<ip6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<host>[^\s:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
@@ -39,40 +39,48 @@ class Rule(Struct, frozen=True):
     from_text: Callable[[str], Any] = str.strip
 
 
-def switch() -> Rule:
+def boolean() -> Rule:
     def read(value: object) -> bool:
         if not isinstance(value, bool):
             raise ValueError
         return value
 
-    return Rule("true or false", read, lambda text: _SWITCH.get(text.strip().lower()))
+    return Rule("true or false", read, lambda text: _BOOLEANS.get(text.strip().lower()))
 
 
-def whole(least: int, most: int) -> Rule:
-    allowed = f"an integer from {least} " + (f"to {most:_}" if most < 1 << 62 else "up")
-    return _within(least, most, int, allowed, int)
+def integer(minimum: int, maximum: int) -> Rule:
+    allowed = f"an integer from {minimum} " + (f"to {maximum:_}" if maximum < 1 << 62 else "up")
+    return _number_in_range(minimum, maximum, int, allowed, int)
 
 
-def number(least: float, most: float, unit: str = "") -> Rule:
+def number(minimum: float, maximum: float, unit: str = "") -> Rule:
     """Return a rule for a floating-point number."""
     unit = f" of {unit}" if unit else ""
-    return _within(least, most, float, f"a number{unit} from {least:.15g} to {most:.15g}", float)
+    return _number_in_range(minimum, maximum, float, f"a number{unit} from {minimum:.15g} to {maximum:.15g}", float)
 
 
-def duration(least_s: float, most_s: float) -> Rule:
+def duration(minimum_s: float, maximum_s: float) -> Rule:
     """Return a rule for a duration, parsed to seconds."""
-    allowed = f'a duration such as "7d" or "1h30m", or seconds, from {format_duration(least_s)} to '
-    return _within(least_s, most_s, float, allowed + format_duration(most_s), duration_s, has_unit=True)
+    allowed = f'a duration such as "7d" or "1h30m", or seconds, from {format_duration(minimum_s)} to '
+    return _number_in_range(
+        minimum_s, maximum_s, float, allowed + format_duration(maximum_s), parse_duration_s, has_unit=True
+    )
 
 
-def size(least: int, most: int) -> Rule:
+def size(minimum: int, maximum: int) -> Rule:
     """Return a rule for a size, parsed to bytes."""
-    allowed = f'a size such as "512MiB" or "2GiB", or bytes, from {format_size(least)} to {format_size(most)}'
-    return _within(least, most, int, allowed, size_bytes, has_unit=True)
+    allowed = f'a size such as "512MiB" or "2GiB", or bytes, from {format_size(minimum)} to {format_size(maximum)}'
+    return _number_in_range(minimum, maximum, int, allowed, parse_size_bytes, has_unit=True)
 
 
-def _within(
-    least: float, most: float, kind: type[float], allowed: str, parse: Callable[[str], float], *, has_unit: bool = False
+def _number_in_range(
+    minimum: float,
+    maximum: float,
+    number_type: type[float],
+    allowed: str,
+    parse: Callable[[str], float],
+    *,
+    has_unit: bool = False,
 ) -> Rule:
     """Return a rule for a number in a range. With `has_unit`, the TOML value can also be a string such as "7d"."""
 
@@ -83,33 +91,33 @@ def _within(
             raise ValueError from None  # No message needed: `allowed` explains enough.
 
     def read(value: Any) -> Any:
-        found = from_text(value) if has_unit and isinstance(value, str) else value
+        parsed = from_text(value) if has_unit and isinstance(value, str) else value
         # NaN fails the range check, so it is rejected too.
-        if isinstance(found, bool) or not isinstance(found, int | kind) or not least <= found <= most:
+        if isinstance(parsed, bool) or not isinstance(parsed, int | number_type) or not minimum <= parsed <= maximum:
             raise ValueError
-        return kind(found)
+        return number_type(parsed)
 
     return Rule(allowed, read, from_text)
 
 
-def word(*words: str) -> Rule:
+def one_of(*choices: str) -> Rule:
     def read(value: object) -> str:
-        if value not in words:
-            raise ValueError(did_you_mean(str(value), words))
+        if value not in choices:
+            raise ValueError(did_you_mean(str(value), choices))
         return str(value)
 
-    return Rule("one of " + ", ".join(words), read)
+    return Rule("one of " + ", ".join(choices), read)
 
 
-def text(form: str, what: str) -> Rule:
+def text(pattern: str, description: str) -> Rule:
     """Return a rule for a string that fully matches `pattern`. `description` explains the format to users."""
 
     def read(value: object) -> str:
-        if not isinstance(value, str) or re.fullmatch(form, value) is None:
+        if not isinstance(value, str) or re.fullmatch(pattern, value) is None:
             raise ValueError
         return value
 
-    return Rule(what, read)
+    return Rule(description, read)
 
 
 def printable(chars_max: int) -> Rule:
@@ -129,7 +137,7 @@ def file_path() -> Rule:
     def read(value: object) -> str:
         if not isinstance(value, str):
             raise ValueError
-        if KEY_MARK in value:
+        if KEY_MARKER in value:
             raise ValueError(
                 "this is the key itself, not a path: put it in a file with mode 0600 and specify that file"
             )
@@ -141,7 +149,7 @@ def file_path() -> Rule:
         return os.path.normpath(path)
 
     def from_text(text: str) -> str:
-        is_relative = text and not text.startswith(("/", "~/")) and KEY_MARK not in text
+        is_relative = text and not text.startswith(("/", "~/")) and KEY_MARKER not in text
         return os.path.abspath(text) if is_relative else text
 
     return Rule('an absolute path, or one that begins with "~/"', read, from_text)
@@ -171,11 +179,11 @@ def address(port_default: int, *, is_listen: bool = False) -> Rule:
     """Return a rule for HOST:PORT. With `is_listen`, the host is optional (all addresses) and port 0 means any port."""
 
     def read(value: object) -> str:
-        found = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
-        if not value or found is None:
+        parsed = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
+        if not value or parsed is None:
             raise ValueError
-        host = f"[{found['ip6']}]" if found["ip6"] else found["host"]
-        port = port_default if found["port"] is None else int(found["port"])
+        host = f"[{parsed['ip6']}]" if parsed["ip6"] else parsed["host"]
+        port = port_default if parsed["port"] is None else int(parsed["port"])
         if port > 65535 or len(host) > 255:
             raise ValueError
         has_wildcard = not host or port == 0
@@ -183,26 +191,26 @@ def address(port_default: int, *, is_listen: bool = False) -> Rule:
             raise ValueError
         return f"{host}:{port}"
 
-    more = "HOST or :PORT, IPv6 in brackets, port 0 for any free one"
-    return Rule(f"HOST:PORT, {more}" if is_listen else "HOST:PORT or HOST, IPv6 in brackets", read)
+    listen_forms = "HOST or :PORT, IPv6 in brackets, port 0 for any free one"
+    return Rule(f"HOST:PORT, {listen_forms}" if is_listen else "HOST:PORT or HOST, IPv6 in brackets", read)
 
 
-def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
+def list_of(item: Rule, items_max: int = 64, *, keeps_duplicates: bool = False) -> Rule:
     """Return a rule for a list. Duplicates are removed unless `keeps_duplicates` is set, as for an argv."""
 
     def read(value: object) -> tuple[Any, ...]:
         if not isinstance(value, list | tuple):
             raise ValueError
         items = [_read_item(item.read, part, str(part)) for part in value]
-        unique = tuple(items if has_order else dict.fromkeys(items))
-        if len(unique) > most:
+        unique = tuple(items if keeps_duplicates else dict.fromkeys(items))
+        if len(unique) > items_max:
             raise ValueError
         return unique
 
     def from_text(text: str) -> list[Any]:
         return [_read_item(item.from_text, part, part) for part in _split(text)]
 
-    return Rule(f"a list of at most {most}, each {item.allowed}", read, from_text)
+    return Rule(f"a list of at most {items_max}, each {item.allowed}", read, from_text)
 
 
 def one_or_list(one: Rule, many: Rule) -> Rule:
@@ -244,8 +252,8 @@ def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = ()) -> Rule:
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a hint suggesting the closest known word, or an empty string if none is similar."""
-    close = difflib.get_close_matches(word.lower(), list(known), n=1)
-    return f"did you mean {close[0]}?" if close else ""
+    matches = difflib.get_close_matches(word.lower(), list(known), n=1)
+    return f"did you mean {matches[0]}?" if matches else ""
 
 
 def _split(text: str) -> list[str]:

@@ -17,22 +17,22 @@ from taskd.util.formats.limits import (
     SERVICES_MAX,
     TYPE_PATTERNS_MAX,
 )
-from taskd.util.formats.urls import public_url
+from taskd.util.formats.urls import redact_http_url
 
 _NOT_BUILT_IN = rf"(?!(?:{'|'.join(BUILT_IN_TYPES)})$)"
 _BUILT_IN_TEXT = ", ".join(BUILT_IN_TYPES)
 _TYPE = rules.text(rf"{_NOT_BUILT_IN}[\w.:/\\-]{{1,255}}", f"letters, digits and _.:/\\-, but none of {_BUILT_IN_TEXT}")
 _FIELDS = {
     "url": rules.http_url(),
-    "types": rules.list_of(_TYPE, most=SERVICE_TYPES_MAX),
-    "max_concurrent": rules.whole(1, SERVICE_CONCURRENCY_MAX),
+    "types": rules.list_of(_TYPE, items_max=SERVICE_TYPES_MAX),
+    "max_concurrent": rules.integer(1, SERVICE_CONCURRENCY_MAX),
     "timeout": rules.duration(0, DURATION_S_MAX),
-    "retries": rules.whole(0, RETRIES_MAX),
+    "retries": rules.integer(0, RETRIES_MAX),
 }
 
 TYPE_PATTERNS = rules.list_of(
     rules.text(rf"{_NOT_BUILT_IN}[\w.:/\\*-]{{1,255}}", f'a type or a pattern such as "shop.*", not {_BUILT_IN_TEXT}'),
-    most=TYPE_PATTERNS_MAX,
+    items_max=TYPE_PATTERNS_MAX,
 )
 
 
@@ -47,7 +47,7 @@ class ServiceDeclaration(Struct, frozen=True, omit_defaults=True):
 
     def as_setting(self, name: str) -> object:
         """Return the value for `taskd config show`: the short form if possible, with URL secrets removed."""
-        url = public_url(self.url)
+        url = redact_http_url(self.url)
         return url if self == ServiceDeclaration(self.url, (name,)) else to_builtins(self) | {"url": url}
 
 
@@ -87,9 +87,9 @@ def _read_table(value: object) -> dict[str, ServiceDeclaration]:
         raise ValueError
     declarations = {}
     names_by_type: dict[str, str] = {}
-    for name, given in value.items():
+    for name, declared in value.items():
         try:
-            declarations[name] = read_declaration(name, given if isinstance(given, dict) else {"url": given})
+            declarations[name] = read_declaration(name, declared if isinstance(declared, dict) else {"url": declared})
         except InvalidDeclaration as error:
             raise ValueError(f"{name!r} is invalid: {error}") from None
         for type in declarations[name].types:

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from taskd.config.rules import KEY_MARK, Rule, did_you_mean
+from taskd.config.rules import KEY_MARKER, Rule, did_you_mean
 from taskd.errors import ConfigError
-from taskd.util.formats.urls import without_password
+from taskd.util.formats.urls import redact_password
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
 # Dots per line. The TOML parser's memory use is quadratic in the number of parts of a dotted key. A valid list of 256
@@ -76,7 +76,7 @@ class Sources:
         """Read each key of a parsed file, and record a problem for anything that is not a known section."""
         for section, table in sections.items():
             if section not in self._sections:
-                self._add_problem(section, f"{path}: {self._unknown_section(section)}")
+                self._add_problem(section, f"{path}: {self._unknown_section_message(section)}")
             elif not isinstance(table, dict):
                 self._add_problem(section, f"{path}: {section} must be a section: write [{section}] above its keys")
             else:
@@ -94,8 +94,8 @@ class Sources:
             section, underscore, name = variable.removeprefix("TASKD_").lower().partition("_")
             if section in self._sections and underscore:
                 self._read_value(f"{section}.{name}", text, "the environment", variable, is_text=True)
-            elif meant := self._variable_hint(section, name):
-                self._add_problem("", f"the environment: {_printable(variable)}: there is no such setting; {meant}")
+            elif hint := self._variable_hint(section, name):
+                self._add_problem("", f"the environment: {_printable(variable)}: there is no such setting; {hint}")
 
     def read_flags(self, flags: Mapping[str, object]) -> None:
         """Read values from the command line, by key."""
@@ -106,14 +106,14 @@ class Sources:
         """Return all values in one section, by name."""
         return {_name(key): value for key, value in self._values.items() if _section(key) == section}
 
-    def report_conflict(self, values: Mapping[str, object], why: str) -> None:
+    def report_conflict(self, values: Mapping[str, object], reason: str) -> None:
         """Report values that are individually valid but conflict with each other."""
         shown = ", ".join(
-            f"{key} = {_shown(value)} ({self._origins.get(key, 'the default')})" for key, value in values.items()
+            f"{key} = {_format_value(value)} ({self._origins.get(key, 'the default')})" for key, value in values.items()
         )
-        self._add_problem(next(iter(values)), f"{shown}: {why}")
+        self._add_problem(next(iter(values)), f"{shown}: {reason}")
 
-    def refuse_world_writable(self, key: str, directories: Sequence[str]) -> None:
+    def reject_world_writable(self, key: str, directories: Sequence[str]) -> None:
         """Record a problem for each of these directories that is world-writable, because taskd runs code from them."""
         for path in directories:
             if os.path.exists(path) and _is_world_writable(path):
@@ -133,32 +133,32 @@ class Sources:
         first_field, _ = self._problems[0]
         raise ConfigError("\n".join(lines), field=first_field or None)
 
-    def _read_value(self, key: str, value: object, origin: str, written: str, is_text: bool) -> None:
+    def _read_value(self, key: str, value: object, origin: str, display_key: str, is_text: bool) -> None:
         """Parse one value. `display_key` is the key as spelled in its source."""
         rule = self._settings.get(key)
         if rule is None:
-            self._add_problem(key, f"{origin}: {_printable(written)}: there is no such key; {self._key_hint(key)}")
+            self._add_problem(key, f"{origin}: {_printable(display_key)}: there is no such key; {self._key_hint(key)}")
             return
         try:
             self._values[key] = rule.read(rule.from_text(str(value)) if is_text else value)
             self._origins[key] = origin
         except ValueError as error:
-            more = f"; {_printable(str(error), REASON_CHARS_MAX)}" if str(error) else ""
+            detail = f"; {_printable(str(error), REASON_CHARS_MAX)}" if str(error) else ""
             # In a URL that cannot be parsed, any part may be the password.
-            shown = "(not shown)" if key == "store.url" else _shown(value)
-            self._add_problem(key, f"{origin}: {written} = {shown}: must be {rule.allowed}{more}")
+            shown = "(not shown)" if key == "store.url" else _format_value(value)
+            self._add_problem(key, f"{origin}: {display_key} = {shown}: must be {rule.allowed}{detail}")
 
     def _add_problem(self, key: str, text: str) -> None:
         self._problems.append((key, text))
 
     def _key_hint(self, key: str) -> str:
         """Suggest the setting that an unknown key was probably meant to be."""
-        own = [_name(known) for known in self._settings if _section(known) == _section(key)]
-        meant = did_you_mean(_name(key), own)
-        elsewhere = self._sections_with(_name(key))
-        if not meant and elsewhere:
-            return f"it belongs in [{elsewhere[0]}]"
-        return meant or "valid keys are " + ", ".join(own)
+        section_keys = [_name(known) for known in self._settings if _section(known) == _section(key)]
+        hint = did_you_mean(_name(key), section_keys)
+        other_sections = self._sections_with(_name(key))
+        if not hint and other_sections:
+            return f"it belongs in [{other_sections[0]}]"
+        return hint or "valid keys are " + ", ".join(section_keys)
 
     def _variable_hint(self, section: str, name: str) -> str:
         """Suggest a setting for a variable with a wrong or missing section. Returns an empty string if none is
@@ -169,7 +169,7 @@ class Sources:
             return f"did you mean TASKD_{sections[0].upper()}_{bare.upper()}?"
         return did_you_mean(section, self._sections).replace("did you mean", "did you mean the section") if name else ""
 
-    def _unknown_section(self, section: str) -> str:
+    def _unknown_section_message(self, section: str) -> str:
         """Return the error for an unknown top-level name: a key outside its section, or a misspelled section."""
         sections = self._sections_with(section)
         if sections:
@@ -196,10 +196,10 @@ def _name(key: str) -> str:
     return key.partition(".")[2]
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Format a value for an error message: one line, truncated, with keys and passwords hidden."""
     text = json.dumps(_without_passwords(value), ensure_ascii=False, default=str)
-    return "(a key)" if KEY_MARK in text else _printable(text)
+    return "(a key)" if KEY_MARKER in text else _printable(text)
 
 
 def _without_passwords(value: object) -> object:
@@ -207,7 +207,7 @@ def _without_passwords(value: object) -> object:
         return {name: _without_passwords(part) for name, part in value.items()}
     if isinstance(value, list | tuple):
         return [_without_passwords(part) for part in value]
-    return without_password(value) if isinstance(value, str) else value
+    return redact_password(value) if isinstance(value, str) else value
 
 
 def _printable(text: str, chars_max: int = SHOWN_CHARS_MAX) -> str:

@@ -14,20 +14,20 @@ Key = TypeVar("Key", bound=Hashable)
 
 def earliest(*times: float | None) -> float | None:
     """Return the earliest of these times, ignoring None. Uses a simple loop, because it runs a dozen times per tick."""
-    least = None
+    minimum = None
     for time in times:
-        if time is not None and (least is None or time < least):
-            least = time
-    return least
+        if time is not None and (minimum is None or time < minimum):
+            minimum = time
+    return minimum
 
 
 # Stale items stay in the heap until they reach the top, or outnumber the live items by more than this.
-GARBAGE_MIN = 64
+STALE_ITEMS_MIN = 64
 
 
 class _Deadline(Struct, Generic[Key], order=True):
     due: float
-    number: int  # Unique and increasing, so that equal deadlines keep their order and keys are never compared.
+    sequence: int  # Unique and increasing, so that equal deadlines keep their order and keys are never compared.
     key: Key
 
 
@@ -50,12 +50,12 @@ class Deadlines(Generic[Key]):
         self._count += 1
         item = self._items[key] = _Deadline(due, self._count, key)
         heappush(self._heap, item)
-        self._drop_garbage()
+        self._compact_if_stale()
 
     def clear(self, key: Key) -> None:
         """Remove the deadline of `key`, if it has one."""
         if self._items.pop(key, None) is not None:
-            self._drop_garbage()
+            self._compact_if_stale()
 
     def get(self, key: Key) -> float | None:
         """Return the deadline of `key`, or None."""
@@ -89,8 +89,8 @@ class Deadlines(Generic[Key]):
             keys.append(key)
         return keys
 
-    def _drop_garbage(self) -> None:
+    def _compact_if_stale(self) -> None:
         """Rebuild the heap if it consists mostly of deadlines that were moved or cleared."""
-        if len(self._heap) > GARBAGE_MIN + 2 * len(self._items):
+        if len(self._heap) > STALE_ITEMS_MIN + 2 * len(self._items):
             self._heap = list(self._items.values())
             heapify(self._heap)

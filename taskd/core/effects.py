@@ -57,7 +57,7 @@ class Commit(Effect, frozen=True):
     inserted: list[TaskRow] = []
     updated: list[TaskRow] = []
     # Rows from other schedulers. A row is written if its task is new, or its commit ID ranks above the stored row's.
-    taken: list[TaskRow] = []
+    replicated: list[TaskRow] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
     version_vector: list[CommitId] = []  # the last lsn of each term that has advanced; never lower than before
@@ -85,7 +85,7 @@ class ReadBacklog(Read, frozen=True):
     after: bytes
 
 
-class ReadLacking(Read, frozen=True):
+class ReadMissingRows(Read, frozen=True):
     """Read tasks with IDs above `after` whose last change is not covered by `version_vector`; yields RowsRead.
 
     A result has at most about 500 rows or 1 MiB. It is empty if the scanned part of the table has no such tasks.
@@ -113,13 +113,13 @@ class ReadStates(Read, frozen=True):
     ids: list[bytes]
 
 
-class ReadEntries(Read, frozen=True):
+class ReadArrayTaskCounts(Read, frozen=True):
     """Count an array's materialized tasks by state; yields ArrayTaskCountsRead."""
 
     array: bytes
 
 
-class ReadOld(Read, frozen=True):
+class ReadExpired(Read, frozen=True):
     """Read up to 5,000 IDs above `after` of tasks that are past retention; yields IdsRead.
 
     A task qualifies if it finished before `before_utc`, the version vector `expired_commits` covers its last change,
@@ -133,11 +133,11 @@ class ReadOld(Read, frozen=True):
     """
 
     before_utc: float
-    old_commits: tuple[CommitId, ...]
+    expired_commits: tuple[CommitId, ...]
     after: bytes = b""
 
 
-class ReadNotable(Read, frozen=True):
+class ReadRetained(Read, frozen=True):
     """Read a few thousand tasks with this retention mark, newest first; yields RetainedRead.
 
     Only IDs below `before` are read (empty: no bound).
@@ -154,9 +154,9 @@ class Reply(Effect, frozen=True):
     """
 
     call: int
-    answer: object
+    value: object
     durability: str = ""
-    promises: bool = False
+    promises_durability: bool = False
 
 
 class Change(Struct, frozen=True, gc=False):
@@ -219,7 +219,7 @@ class AnnounceNode(Effect, frozen=True):
     owner: str = ""
 
 
-class Begin(Struct, frozen=True, gc=False):
+class LaunchRequest(Struct, frozen=True, gc=False):
     """A request to launch one attempt."""
 
     key: AttemptKey
@@ -229,7 +229,7 @@ class Begin(Struct, frozen=True, gc=False):
 class Start(Effect, frozen=True):
     """Start these attempts. The shell reports each of them in Progressed."""
 
-    attempts: list[Begin]
+    attempts: list[LaunchRequest]
 
 
 class Terminate(Effect, frozen=True):
@@ -244,7 +244,7 @@ class Kill(Effect, frozen=True):
     key: AttemptKey
 
 
-class EndDelivery(Effect, frozen=True):
+class AbortDelivery(Effect, frozen=True):
     """Like Kill, but also abandon the command's files. `reason` is shown to users after "lost, because"."""
 
     key: AttemptKey
@@ -259,7 +259,7 @@ class SendSignal(Effect, frozen=True):
     target: SignalTarget
 
 
-class TakeBack(Effect, frozen=True):
+class RecallCalls(Effect, frozen=True):
     """Recall any of these calls that are still queued in a handler process. They finish as `preempted`."""
 
     keys: list[AttemptKey]
@@ -286,7 +286,7 @@ class WriteJournal(Effect, frozen=True):
     """
 
     term: Term | None
-    begun: list[AttemptKey]
+    launched: list[AttemptKey]
     ended: list[AttemptEnded]
     acknowledged: list[AttemptKey]
     proof: bytes = b""
@@ -299,7 +299,7 @@ class StartRun(Effect, frozen=True):
     run: ScheduledRun
 
 
-class Forged(Effect, frozen=True):
+class ReportForgery(Effect, frozen=True):
     """Log and audit that a worker reported `count` attempts that no leader assigned to it.
 
     `key` is one of those attempts. They are otherwise ignored.

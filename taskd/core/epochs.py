@@ -6,9 +6,9 @@ from __future__ import annotations
 EPOCH_MAX = 1 << 32
 EPOCH_JUMP_MAX = 1 << 20  # The largest accepted epoch increase. A larger jump means corruption or an attack.
 # The highest epoch ever accepted: half of what fits in a message, so that a greater term is always possible.
-EPOCH_TOP = 1 << 47
+EPOCH_CEILING = 1 << 47
 
 
-def is_absurd(epoch: int, known: int | None) -> bool:
+def is_implausible_epoch(epoch: int, known: int | None) -> bool:
     """Whether an epoch is impossibly high. `known` is the greatest known epoch, or None if no epoch is known."""
-    return epoch > (EPOCH_MAX if known is None else min(known + EPOCH_JUMP_MAX, EPOCH_TOP))
+    return epoch > (EPOCH_MAX if known is None else min(known + EPOCH_JUMP_MAX, EPOCH_CEILING))

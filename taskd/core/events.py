@@ -10,7 +10,7 @@ from taskd.core.effects import Commit
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.demand import Demand
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
@@ -78,10 +78,10 @@ class IdsRead(ReadDone, frozen=True):
     after: bytes | None = None
 
 
-class NotableRead(ReadDone, frozen=True):
+class RetainedRead(ReadDone, frozen=True):
     """The result of ReadRetained. The next read continues at `before`; None means the end."""
 
-    rows: list[NotableRow]
+    rows: list[RetainedRow]
     before: bytes | None = None
 
 
@@ -91,7 +91,7 @@ class StatesRead(ReadDone, frozen=True):
     states: dict[bytes, int]
 
 
-class EntriesRead(ReadDone, frozen=True):
+class ArrayTaskCountsRead(ReadDone, frozen=True):
     """The result of ReadArrayTaskCounts: the number of tasks in each state, and the highest index, if any."""
 
     counts: dict[int, int]
@@ -169,7 +169,7 @@ class LeaderSeen(Event, frozen=True):
     """
 
     term: msg.Term | None
-    is_copied: bool = False
+    is_replicated: bool = False
 
 
 # -- Other nodes -------------------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ class Received(Event, frozen=True):
     messages: list[msg.Message]
 
 
-class VersionRefused(Event, frozen=True):
+class VersionRejected(Event, frozen=True):
     """A node in this cluster uses a different protocol version and sent a VersionRefusal.
 
     `node_id` and `is_scheduler` come from the node's certificate. `is_newer` compares its version with ours.
@@ -206,20 +206,20 @@ class VersionRefused(Event, frozen=True):
     name: str
     is_scheduler: bool
     is_newer: bool
-    leads: bool
+    is_leader: bool
     may_lead: bool
 
 
-class Collided(Event, frozen=True):
+class NodeIdCollided(Event, frozen=True):
     """Another live node has our node ID. It has either a different store or (`is_clone`) a clone of ours."""
 
     name: str
     address: str
-    is_copy: bool = False
+    is_clone: bool = False
 
     def text(self, node_id: int) -> str:
         """Return the error message for this node's operator."""
-        if self.is_copy:
+        if self.is_clone:
             return (
                 f"a copy of this node's disk is already running, as {self.name} at {self.address}: "
                 "stop one of the two, or give this one an empty state directory"
@@ -253,12 +253,12 @@ class Submitted(Event, frozen=True):
 
     A long list arrives in parts with the same `list_id`. `remaining_demand` covers the remaining parts: the leader
     checks the whole list along with its first part, then reserves capacity for the rest. `run` is set if the tasks are
-    a scheduled run. For `may_use_reserve`, see shares.py.
+    a scheduled run. For `may_use_reserve`, see quotas.py.
     """
 
     call: int
     tasks: list[NewTask]
-    rest: Demand | None = None
+    remaining_demand: Demand | None = None
     run: ScheduledRun | None = None
     list_id: int = 0
     may_use_reserve: bool = False
@@ -270,7 +270,7 @@ class ListEnded(Event, frozen=True):
     list_id: int
 
 
-class RunLeftOut(Event, frozen=True):
+class RunNotStarted(Event, frozen=True):
     """A scheduled run did not start: the previous run is unfinished ("skipped"), or its tasks are invalid
     ("failed").
     """
@@ -329,7 +329,7 @@ class MetadataChangeRequested(Event, frozen=True):
     owner: str
     name: str
     value: bytes
-    may_use_reserve: bool = False  # see shares.py
+    may_use_reserve: bool = False  # see quotas.py
 
 
 class DrainRequested(Event, frozen=True):
@@ -340,7 +340,7 @@ class DrainRequested(Event, frozen=True):
     reason: str | None
 
 
-class CopiesAwaited(Event, frozen=True):
+class ReplicationAwaited(Event, frozen=True):
     """A client is about to receive results. The reply is sent once every in-sync standby has all commits so far."""
 
     call: int
@@ -373,7 +373,7 @@ class OfferChanged(Event, frozen=True):
     """This worker's offer changed. With `stops_running`, its running tasks are stopped and run elsewhere."""
 
     offer: msg.Offer
-    ends_running: bool = False
+    stops_running: bool = False
 
 
 class GpusRenumbered(Event, frozen=True):
@@ -400,10 +400,10 @@ class SuspendMeasured(Event, frozen=True):
     total_s: float
 
 
-class DiallingChanged(Event, frozen=True):
+class DialingChanged(Event, frozen=True):
     """Whether this node still awaits first responses from the addresses and schedulers that it knew at its start."""
 
-    is_dialling: bool
+    is_dialing: bool
 
 
 class Stalled(Event, frozen=True):
@@ -431,7 +431,7 @@ class StopRequested(Event, frozen=True):
     keeps_tasks: bool = False
 
 
-class StopHurried(Event, frozen=True):
+class StopForced(Event, frozen=True):
     """After StopRequested: skip the rest of the grace period and do not wait for files. For `reason`, see
     AbortDelivery.
     """

@@ -9,7 +9,7 @@ from taskd.core.tasks.history import HISTORY_ROWS_MAX, HISTORY_S
 STANDBY_GRACE_S = 2.5
 # How long to wait for a node to reconnect after its connection broke. A redial takes at least 0.05 s.
 LOST_WAIT_S = 0.15
-REVIEWS_PER_AGE = 7  # History reviews per `finished_age_max`: by default, one a day.
+REVIEWS_PER_RETENTION_PERIOD = 7  # History reviews per `finished_age_max`: by default, one a day.
 PURGE_S = 60.0
 PURGE_MIN_S = 1.0  # The minimum interval between purges, for retention periods of only a few seconds.
 
@@ -42,7 +42,7 @@ class SchedulerSettings(Struct, frozen=True):
     is_shared: bool = False  # all schedulers share one database
 
     @property
-    def copy_wait_s(self) -> float:
+    def replication_wait_s(self) -> float:
         """How long replies wait for a standby that is connected or expected."""
         return self.standby_grace_s or STANDBY_GRACE_S
 
@@ -53,7 +53,7 @@ class SchedulerSettings(Struct, frozen=True):
         The default is short, because the standby's process is probably dead and all clients are waiting. With
         `min_replicas` the wait is longer, because the alternative is an error.
         """
-        return self.copy_wait_s if self.standby_grace_s or self.min_replicas else LOST_WAIT_S
+        return self.replication_wait_s if self.standby_grace_s or self.min_replicas else LOST_WAIT_S
 
     @property
     def purge_wait_s(self) -> float:
@@ -63,4 +63,4 @@ class SchedulerSettings(Struct, frozen=True):
     @property
     def review_wait_s(self) -> float:
         """The interval between full passes over the history."""
-        return self.finished_age_max_s / REVIEWS_PER_AGE
+        return self.finished_age_max_s / REVIEWS_PER_RETENTION_PERIOD

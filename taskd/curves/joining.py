@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from taskd.curves.lines import Axis
-from taskd.curves.series import Point, Series, shown, thinned
+from taskd.curves.series import Point, Series, displayable_series, downsample
 from taskd.schema.curves import Curve
 
 AXES: tuple[Axis, Axis] = ("epoch", "step")
@@ -24,26 +24,26 @@ class AttemptSeries(NamedTuple):
     """The metric series that one attempt printed."""
 
     series: dict[str, Series]
-    lacks_start: bool  # The start of its output, or all of it, is unavailable.
+    is_start_missing: bool  # The start of its output, or all of it, is unavailable.
 
 
-def curves_of(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
+def join_curves(attempts: Sequence[AttemptSeries], points_max: int) -> dict[str, Curve]:
     """Build one curve per metric, joined across these attempts (oldest first)."""
     joined: dict[str, Series] = {}
-    broken: set[str] = set()  # the names whose next point follows a gap
+    after_gap: set[str] = set()  # the names whose next point follows a gap
     for attempt in attempts:
-        if attempt.lacks_start:
-            broken.update(joined)
+        if attempt.is_start_missing:
+            after_gap.update(joined)
         for name, later in attempt.series.items():
             if name in joined:
-                joined[name] = _joined(joined[name], later, has_gap=name in broken)
+                joined[name] = _append_series(joined[name], later, has_gap=name in after_gap)
             else:
                 joined[name] = later
-            broken.discard(name)
-    return {name: _curve(series, points_max) for name, series in shown(joined).items()}
+            after_gap.discard(name)
+    return {name: _to_curve(series, points_max) for name, series in displayable_series(joined).items()}
 
 
-def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
+def _append_series(earlier: Series, later: Series, *, has_gap: bool) -> Series:
     """Append the series of a later attempt to that of an earlier attempt.
 
     The later attempt repeats the work since its checkpoint, so earlier points from that position on are dropped. With
@@ -63,8 +63,8 @@ def _joined(earlier: Series, later: Series, *, has_gap: bool) -> Series:
     last = kept[-1]
     if has_gap:
         kept.append(replace(last, number=last.number + 1, value=math.nan))
-    before = kept[-1].number
-    kept += [replace(point, number=before + point.number) for point in later.points]
+    offset = kept[-1].number
+    kept += [replace(point, number=offset + point.number) for point in later.points]
     still_ordered = {axis for axis in axes if _position(last, [axis]) <= _position(first, [axis])}
     unordered = set(AXES) - still_ordered
     return Series(kept, unordered, earlier.has_varied or later.has_varied)
@@ -80,12 +80,12 @@ def _position(point: Point, axes: Sequence[Axis]) -> list[float]:
     return [getattr(point, axis) or 0.0 for axis in axes]
 
 
-def _curve(series: Series, points_max: int) -> Curve:
+def _to_curve(series: Series, points_max: int) -> Curve:
     """Downsample a series to about `points_max` points, and choose its x axis.
 
     The axis with the most distinct values wins. If neither epoch nor step varies, the points are simply counted.
     """
-    points = thinned(series.points, points_max)
+    points = downsample(series.points, points_max)
     positions_by_axis: dict[str, list[float]] = {}
     for axis in AXES:
         if not _has_axis(series, axis):

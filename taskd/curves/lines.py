@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from taskd.util.formats.limits import METRIC_NAME_CHARS_MAX
-from taskd.util.formats.sizes import size_bytes
+from taskd.util.formats.sizes import parse_size_bytes
 
 Axis = Literal["epoch", "step"]
 
@@ -26,7 +26,7 @@ _CONTEXT_CHARS = 80  # How far before a number to search for its name.
 _CACHED_MAX = 4096
 _NESTED_MAX = 8  # keys of nested objects in one name
 _NAME_WORDS = 3
-_REPEATED = " (2)"  # marks the second number with the same name in a line
+_REPEAT_SUFFIX = " (2)"  # marks the second number with the same name in a line
 
 # -- Words -------------------------------------------------------------------------------------------------------------
 
@@ -39,9 +39,24 @@ _NOT_AN_AXIS = frozenset({"best", "per", "max", "min", "num", "n", "start", "las
 _SPLITS = frozenset({"train", "training", "val", "valid", "validation", "test", "testing", "eval", "evaluation"})
 _WITHOUT_SPLIT = _SPLITS | {"dev", "lr", "learning", "grad"}  # These names include a split, or belong to none.
 # After these words, a space is enough: "loss 0.31".
-_USUAL = frozenset({"loss", "acc", "accuracy", "lr", "ppl", "perplexity", "reward", "auc", "mse", "rmse", "mae"})
+_COMMON_METRICS = frozenset(
+    {"loss", "acc", "accuracy", "lr", "ppl", "perplexity", "reward", "auc", "mse", "rmse", "mae"}
+)
 # After these, a space is enough if the number has a fraction: "error 0.31", but not "error 404".
-_SCORES = _USUAL | {"score", "error", "f1", "r2", "precision", "recall", "roc", "nll", "elbo", "bleu", "psnr", "iou"}
+_SCORES = _COMMON_METRICS | {
+    "score",
+    "error",
+    "f1",
+    "r2",
+    "precision",
+    "recall",
+    "roc",
+    "nll",
+    "elbo",
+    "bleu",
+    "psnr",
+    "iou",
+}
 _QUALIFIERS = frozenset({"best", "final", "mean", "std", "min", "max"})  # "best acc=0.9" is not a point of "acc".
 _PREPOSITIONS = frozenset({"of", "on", "for", "in", "at", "over", "after", "with"})
 _LOG_LEVELS = frozenset({"DEBUG", "INFO", "WARNING"})
@@ -72,7 +87,9 @@ _UNIT_FACTORS: dict[str, float] = {
     **dict.fromkeys(("s", "sec"), 1),
     **dict.fromkeys(("min", "mins", "minute", "minutes"), 60),
     **dict.fromkeys(("h", "hour", "hours"), 3600),
-    **{unit: size_bytes(f"1{unit}") for unit in ("kB", "KB", "MB", "GB", "TB", "kiB", "KiB", "MiB", "GiB", "TiB")},
+    **{
+        unit: parse_size_bytes(f"1{unit}") for unit in ("kB", "KB", "MB", "GB", "TB", "kiB", "KiB", "MiB", "GiB", "TiB")
+    },
 }
 _ANY_UNIT = "|".join(_UNIT_FACTORS)
 _UNIT = re.compile(
@@ -107,7 +124,7 @@ _AMBIGUOUS = re.compile(
     r"| ?(?:days?|h|hours?|m|mins?|minutes?),? [0-9]"  # a duration: "1 h 20 min"
 )
 _TOTAL_AND_PERCENTAGE = re.compile(r" ?/ ?(?P<total>[1-9][0-9]{0,14}) *\( *(?P<percent>[0-9]+(?:\.[0-9]+)?) ?%\)")
-_SPLIT_BEHIND = re.compile(rf"%? ?\((?P<split>{'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE)  # "0.9 (train)"
+_TRAILING_SPLIT = re.compile(rf"%? ?\((?P<split>{'|'.join(sorted(_SPLITS))})\)", re.IGNORECASE)  # "0.9 (train)"
 
 # -- The text before a number ------------------------------------------------------------------------------------------
 
@@ -169,7 +186,7 @@ class _Label(NamedTuple):
     needs_fraction: bool = False  # "rmse:0.31" is a metric, but "main.c:12" and "localhost:80" are not.
 
 
-def read_line(line: str) -> LineNumbers:
+def parse_line(line: str) -> LineNumbers:
     """Parse the named numbers in a line that has no control characters."""
     metrics: dict[str, float] = {}
     position: dict[Axis, float] = {}
@@ -184,22 +201,22 @@ def read_line(line: str) -> LineNumbers:
             if math.isfinite(value):
                 position.setdefault(axis, value)
         elif name in metrics:
-            second_name = name[: METRIC_NAME_CHARS_MAX - len(_REPEATED)] + _REPEATED
+            second_name = name[: METRIC_NAME_CHARS_MAX - len(_REPEAT_SUFFIX)] + _REPEAT_SUFFIX
             metrics.setdefault(second_name, value)
         else:
             metrics[name] = value
     counter = None
     if metrics and "step" not in position:
-        counter = _counter(line)
+        counter = _parse_counter(line)
     return LineNumbers(metrics, position, counter, tuple(skipped))
 
 
-def _counter(line: str) -> float | None:
+def _parse_counter(line: str) -> float | None:
     """Return a line's unnamed step counter: "[12]" at its start, or "12/400" in a progress bar."""
-    found = _COUNTER.search(line)
-    if found is None:
+    match = _COUNTER.search(line)
+    if match is None:
         return None
-    return float(found["at_start"] or found["in_bar"])
+    return float(match["at_start"] or match["in_bar"])
 
 
 def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
@@ -211,20 +228,20 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         return
     if row := _TABLE_ROW.fullmatch(line):
         line = f"{row['name']}: {row['value']}"
-    line = _COUNT_IN_NAME.sub(lambda found: f" {found[1]}", f" {line}")
+    line = _COUNT_IN_NAME.sub(lambda match: f" {match[1]}", f" {line}")
     parts = _NUMBER_IN_TEXT.split(line)  # Gaps and numbers alternate, with a gap at each end.
     gaps = parts[::2]
     numbers = parts[1::2]
 
-    has_splits_behind = _SPLIT_BEHIND.match(gaps[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
+    has_trailing_splits = _TRAILING_SPLIT.match(gaps[-1]) is not None  # "acc: 0.9 (train) acc: 0.8 (test)"
     data_split = ""  # such as "train" or "test"
     end = 0  # of the current number in the line
     for number, (before, after) in zip(numbers, pairwise(gaps), strict=True):
         end += len(before) + len(number)
-        label = _label(before[-_CONTEXT_CHARS:])
-        if has_splits_behind:
-            behind = _SPLIT_BEHIND.match(after)
-            data_split = behind["split"] if behind else ""
+        label = _parse_label(before[-_CONTEXT_CHARS:])
+        if has_trailing_splits:
+            trailing = _TRAILING_SPLIT.match(after)
+            data_split = trailing["split"] if trailing else ""
         elif label.split:
             data_split = label.split
         if not label.name or not _is_value(label, number, after):
@@ -254,27 +271,27 @@ def _in_base_unit(name: str, number: str, rest: str) -> str:
 
     The number is unchanged if the name already states that unit, as in "time_ms".
     """
-    found = _UNIT.match(rest)
-    if found is None or _NEXT_NAME.match(rest):
+    match = _UNIT.match(rest)
+    if match is None or _NEXT_NAME.match(rest):
         return number
-    if found["unit"].lower() in _LETTERS.findall(name.lower()):
+    if match["unit"].lower() in _LETTERS.findall(name.lower()):
         return number
-    value = float(number.replace(",", "")) * _UNIT_FACTORS[found["unit"]]
+    value = float(number.replace(",", "")) * _UNIT_FACTORS[match["unit"]]
     return f"{value:.15g}"  # without the rounding error of the product
 
 
 def _percentage(count: str, rest: str) -> str:
     """Return "98.12" for "9812/10000 (98%)", or "" unless the printed percentage confirms this reading."""
-    found = _TOTAL_AND_PERCENTAGE.match(rest)
-    if found is None or not count.isdigit():
+    match = _TOTAL_AND_PERCENTAGE.match(rest)
+    if match is None or not count.isdigit():
         return ""
-    exact = 100 * float(count) / float(found["total"])
-    is_confirmed = abs(exact - float(found["percent"])) < 1
+    exact = 100 * float(count) / float(match["total"])
+    is_confirmed = abs(exact - float(match["percent"])) < 1
     return str(exact) if is_confirmed else ""
 
 
 @lru_cache(_CACHED_MAX)
-def _label(before: str) -> _Label:
+def _parse_label(before: str) -> _Label:
     """Parse a number's name from the text between it and the previous number.
 
     Before "=" or ":", any words count as a name. Before a space, only known words such as "loss" or "epoch" do.
@@ -299,7 +316,7 @@ def _label(before: str) -> _Label:
         needs_fraction = False
     elif separator["opening"] == "[":
         return nameless  # A bracket begins a list, except after an axis: "Epoch [3/10]".
-    elif sign or _has_word(words[-1], _USUAL):
+    elif sign or _has_word(words[-1], _COMMON_METRICS):
         needs_fraction = separator[0] == ":"  # without a space, as in "localhost:80"
     elif _is_score(words[-1]):
         needs_fraction = True
@@ -320,11 +337,11 @@ def _last_split(text: str) -> str:
 
 def _last_words(text: str) -> list[str]:
     """Return the trailing words of `text` that may be part of a name."""
-    found = _LAST_WORDS.search(text)
-    if found is None:
+    match = _LAST_WORDS.search(text)
+    if match is None:
         return []
-    words = [word for word in found[0].split(" ") if word not in _LOG_LEVELS]
-    if found.start() == 0 and len(words) > 1:
+    words = [word for word in match[0].split(" ") if word not in _LOG_LEVELS]
+    if match.start() == 0 and len(words) > 1:
         del words[0]  # the previous number's unit
     return words
 
@@ -334,10 +351,10 @@ def _words_of_name(words: list[str], count: int) -> list[str]:
     start = max(0, len(words) - count)
     if _axis_of(" ".join(words[start:])):
         return words[start:]
-    for place, word in enumerate(words[:start]):
-        begins_phrase = _is_score(word) and words[place + 1] in _PREPOSITIONS  # "Accuracy on the test set"
-        if begins_phrase or word.lower() in _QUALIFIERS:
-            return words[place:]
+    for index, word in enumerate(words[:start]):
+        starts_phrase = _is_score(word) and words[index + 1] in _PREPOSITIONS  # "Accuracy on the test set"
+        if starts_phrase or word.lower() in _QUALIFIERS:
+            return words[index:]
     return words[start:]
 
 
@@ -354,7 +371,7 @@ def _is_score(word: str) -> bool:
 def _axis_of(name: str) -> Axis | None:
     """Return the axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
     *others, last = _NAME_DELIMITER.split(name.lower())
-    if any(word in _NOT_AN_AXIS or word in _USUAL for word in others):
+    if any(word in _NOT_AN_AXIS or word in _COMMON_METRICS for word in others):
         return None
     return _AXES.get(last)
 
@@ -367,22 +384,22 @@ def _numbers_in_object(line: str) -> Iterator[tuple[str, Axis | None, str]]:
     keys: list[str] = []  # the current key of each open object. Updated by slice, because braces may be unbalanced.
     open_lists = 0
     previous = ""
-    for part in _OBJECT_TOKEN.findall(line):
-        if part == "[":
+    for lexeme in _OBJECT_TOKEN.findall(line):
+        if lexeme == "[":
             open_lists += 1
-        elif part == "]":
+        elif lexeme == "]":
             open_lists -= 1
         elif open_lists:
             pass
-        elif part == "{":
+        elif lexeme == "{":
             keys.append("")
-        elif part == "}":
+        elif lexeme == "}":
             del keys[-1:]
-        elif part == ":":
+        elif lexeme == ":":
             key = previous.strip("\"'")
             keys[-1:] = [key[-METRIC_NAME_CHARS_MAX:]]
-        elif previous == ":" and (found := _NUMBER_IN_OBJECT.fullmatch(part)):
+        elif previous == ":" and (match := _NUMBER_IN_OBJECT.fullmatch(lexeme)):
             name = ".".join(keys[-_NESTED_MAX:])[-METRIC_NAME_CHARS_MAX:]
             if name.strip() and name.isprintable():
-                yield name, _axis_of(name), found["number"]
-        previous = part
+                yield name, _axis_of(name), match["number"]
+        previous = lexeme

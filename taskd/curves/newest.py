@@ -10,13 +10,13 @@ from collections import deque
 from msgspec.structs import replace
 
 from taskd.curves.queries import StreamSeries
-from taskd.curves.series import MetricReader, Series, most_telling, of_both_streams, shown
+from taskd.curves.series import MetricReader, Series, combine_streams, displayable_series, most_informative
 from taskd.util.formats.limits import METRIC_NAME_CHARS_MAX, METRICS_MAX
 
 TAIL_BYTES = 32 << 10  # At most this much new output is parsed per poll, which takes about 10 ms.
-FINAL_ROOM_MIN = 8  # This many final numbers are kept even if the curves alone reach METRICS_MAX.
+FINAL_COUNT_MIN = 8  # This many final numbers are kept even if the curves alone reach METRICS_MAX.
 POINTS_KEPT = 16
-POINTS_COPIED = 250
+POINTS_KEPT_FOR_RESUME = 250
 
 
 class StreamTail:
@@ -49,7 +49,7 @@ class StreamTail:
 
     def series(self) -> StreamSeries:
         """Return the points so far. Later output does not change the returned value."""
-        series = most_telling(self.reader.series)
+        series = most_informative(self.reader.series)
         return StreamSeries({name: replace(it, points=list(it.points)) for name, it in series.items()})
 
 
@@ -67,16 +67,16 @@ class OutputTails:
         stderr.read(has_ended=has_ended)
         if not (stdout.reader.series or stderr.reader.series):
             return False
-        series = shown(of_both_streams(stdout.reader.series, stderr.reader.series))
+        series = displayable_series(combine_streams(stdout.reader.series, stderr.reader.series))
         final = self._final_numbers(series) if has_ended else {}
         if not (series or final):
             return False
-        newest = {name: it.points[-1].value for name, it in most_telling(series, METRICS_MAX - len(final)).items()}
-        before = self.metrics
+        newest = {name: it.points[-1].value for name, it in most_informative(series, METRICS_MAX - len(final)).items()}
+        previous = self.metrics
         position = stdout.reader.newest_position or stderr.reader.newest_position
         # Final numbers come first, because a narrow table drops its last columns.
         self.metrics = dict([*sorted(position.items()), *final.items(), *newest.items()])
-        return self.metrics != before
+        return self.metrics != previous
 
     def _final_numbers(self, curves: dict[str, Series]) -> dict[str, float]:
         """Return the final numbers of both streams. If too many to keep along with the curves, the last ones win.
@@ -84,11 +84,11 @@ class OutputTails:
         If the other stream has a different value under the same name, the name gets a suffix such as " (stderr)".
         """
         stdout, stderr = (tail.reader.final_numbers() for tail in self.streams)
-        found = {}
-        for suffix, own, other in ((" (stderr)", stderr, stdout), (" (stdout)", stdout, stderr)):
-            for name, value in own.items():
-                rival = curves[name].points[-1].value if name in curves else other.get(name)
-                is_contested = rival is not None and rival != value
-                found[(name + suffix)[-METRIC_NAME_CHARS_MAX:] if is_contested else name] = value
-        count_max = max(FINAL_ROOM_MIN, METRICS_MAX - len(curves))
-        return dict(list(found.items())[-count_max:])
+        merged = {}
+        for suffix, stream_values, other_values in ((" (stderr)", stderr, stdout), (" (stdout)", stdout, stderr)):
+            for name, value in stream_values.items():
+                other_value = curves[name].points[-1].value if name in curves else other_values.get(name)
+                is_conflicting = other_value is not None and other_value != value
+                merged[(name + suffix)[-METRIC_NAME_CHARS_MAX:] if is_conflicting else name] = value
+        count_max = max(FINAL_COUNT_MIN, METRICS_MAX - len(curves))
+        return dict(list(merged.items())[-count_max:])

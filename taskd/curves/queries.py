@@ -45,7 +45,7 @@ class StreamSeries(Struct, array_like=True, frozen=True):
     is_readable: bool = True  # False after a disk error
 
 
-class CopiedStream(Struct, array_like=True, frozen=True):
+class SnapshotStream(Struct, array_like=True, frozen=True):
     """One stream of a `resume` command at the time of a snapshot."""
 
     found: StreamSeries
@@ -53,9 +53,9 @@ class CopiedStream(Struct, array_like=True, frozen=True):
     tail_offset: Unsigned
 
 
-class CopiedOutput(Struct, array_like=True, frozen=True):
+class SnapshotOutput(Struct, array_like=True, frozen=True):
     """The output that is stored with a snapshot, so that it survives the loss of the machine."""
 
     fence: str  # the fencing token of the attempt
-    stdout: CopiedStream
-    stderr: CopiedStream
+    stdout: SnapshotStream
+    stderr: SnapshotStream

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from taskd.curves.lines import Axis, read_line
+from taskd.curves.lines import Axis, parse_line
 from taskd.util.formats.limits import CURVE_POINTS_MAX, METRICS_MAX
 
 POINTS_MIN = 3  # A name with fewer points has no curve.
@@ -24,7 +24,9 @@ BAR_INDENT = " " * 20
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]{0,40}[A-Za-z]|\x08+")
 _lines = re.compile(r"[^\r\n]{3,}").finditer
 _has_letter = re.compile(r"[^\W\d]").search
-_is_python_problem = re.compile(r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning: |[\w.]+Error: (?![0-9]+[.%e])').match
+_is_python_diagnostic = re.compile(
+    r'  File ".*", line [0-9]|\S+:[0-9]+: \w*Warning: |[\w.]+Error: (?![0-9]+[.%e])'
+).match
 
 
 class Point(Struct, array_like=True, frozen=True, gc=False):
@@ -92,7 +94,7 @@ class MetricReader(Struct):
     def feed(self, data: bytes) -> None:
         """Read the next bytes of the stream."""
         if self.is_skipping:
-            ends = [place for place in (data.find(b"\n"), data.find(b"\r")) if place >= 0]
+            ends = [index for index in (data.find(b"\n"), data.find(b"\r")) if index >= 0]
             if not ends:
                 return
             data = data[min(ends) :]
@@ -102,8 +104,8 @@ class MetricReader(Struct):
         self.rest = data[end:]
         # tqdm leaves its line unterminated until it redraws, which may be hours later. Reading a bar twice adds no
         # point.
-        is_whole_bar = self.rest.startswith(b"\r") and self.rest.rstrip().endswith(b"]")
-        self._read_lines(data if is_whole_bar else data[:end])
+        is_complete_bar = self.rest.startswith(b"\r") and self.rest.rstrip().endswith(b"]")
+        self._read_lines(data if is_complete_bar else data[:end])
         if len(self.rest) > LINE_BYTES_MAX:
             self.skip()
 
@@ -120,7 +122,7 @@ class MetricReader(Struct):
         """Return the last values of the metrics near the end of the stream that have too few points for a curve."""
         # A bar's counter applies only to its own line, so it does not show what preceded the training.
         has_training = bool(self.position and self.newest_position)
-        found = {}
+        numbers = {}
         for name, line in self.last_lines.items():
             series = self.series[name]
             first, last = series.points[0], series.points[-1]
@@ -129,8 +131,8 @@ class MetricReader(Struct):
             # Two values in the same epoch and step may belong to different models or data sets.
             is_ambiguous = series.has_varied and (first.epoch, first.step) == (last.epoch, last.step)
             if series.size < POINTS_MIN and is_near_end and not precedes_training and not is_ambiguous:
-                found[name] = last.value
-        return found
+                numbers[name] = last.value
+        return numbers
 
     def _read_lines(self, data: bytes) -> None:
         """Parse the metrics in these lines, skipping Python warnings and tracebacks and tracking progress bars."""
@@ -144,13 +146,13 @@ class MetricReader(Struct):
                 if not self.is_in_bar:
                     self.line_count += 1
                 is_quoted_code = self.is_after_problem and line.startswith("  ")
-                self.is_after_problem = _is_python_problem(line) is not None
+                self.is_after_problem = _is_python_diagnostic(line) is not None
                 if not (self.is_after_problem or is_quoted_code):
                     self._add_line(line)
 
     def _add_line(self, line: str) -> None:
         """Add a point for each metric in a line, at the epoch and the step that were printed last."""
-        metrics, position, counter, skipped = read_line(line)
+        metrics, position, counter, skipped = parse_line(line)
         for name in skipped:  # The new value is ambiguous, and an older one must not be taken as the final value.
             self.last_lines.pop(name, None)
         if position:
@@ -165,7 +167,7 @@ class MetricReader(Struct):
             self.last_lines[name] = self.line_count
             series.add(epoch, step, value, is_redrawn=self.is_in_bar)
             if len(series.points) > 2 * self.points_max:
-                series.points = thinned(series.points, self.points_max)
+                series.points = downsample(series.points, self.points_max)
             self.newest_position = self.position if step is None or epoch is not None else {"step": step}
 
     def _start_series(self, name: str, point: Point) -> None:
@@ -184,14 +186,14 @@ class MetricReader(Struct):
         self.last_lines[name] = self.line_count
 
 
-def most_telling(series: dict[str, Series], count_max: int = METRICS_MAX) -> dict[str, Series]:
+def most_informative(series: dict[str, Series], count_max: int = METRICS_MAX) -> dict[str, Series]:
     """Select up to `count_max` series, preserving order. Varying series are preferred, then longer ones."""
     ranked = sorted(series, key=lambda name: (not series[name].has_varied, series[name].size < POINTS_MIN))
     kept = set(ranked[:count_max])
-    return {name: one for name, one in series.items() if name in kept}
+    return {name: item for name, item in series.items() if name in kept}
 
 
-def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
+def combine_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dict[str, Series]:
     """Combine the series of both streams. For a name in both, stdout wins if it has enough points for a curve.
 
     The two cannot be interleaved, because the relative order of lines across streams is not stored.
@@ -203,12 +205,12 @@ def of_both_streams(stdout: dict[str, Series], stderr: dict[str, Series]) -> dic
     return chosen
 
 
-def shown(series: dict[str, Series]) -> dict[str, Series]:
+def displayable_series(series: dict[str, Series]) -> dict[str, Series]:
     """Return up to METRICS_MAX series that have enough points to be shown as curves."""
-    return most_telling({name: one for name, one in series.items() if one.size >= POINTS_MIN})
+    return most_informative({name: item for name, item in series.items() if item.size >= POINTS_MIN})
 
 
-def thinned(points: Sequence[Point], points_max: int) -> list[Point]:
+def downsample(points: Sequence[Point], points_max: int) -> list[Point]:
     """Reduce a series to about `points_max` points by min-max decimation.
 
     Keeps both ends, plus the extremes and the first NaN or infinity of each equal-width interval. The width is a power

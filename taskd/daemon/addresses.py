@@ -19,20 +19,20 @@ from taskd.transport.connection import monotonic
 from taskd.transport.mesh import Mesh
 from taskd.util.system.private_files import read_private, save_private
 
-SAVE_EVERY_S = 30.0  # If the process is killed, nodes that connected since the last save are not persisted.
+SAVE_INTERVAL_S = 30.0  # If the process is killed, nodes that connected since the last save are not persisted.
 
 
-class _Kept(Struct):
+class _SavedAddresses(Struct):
     """The contents of the address file."""
 
     hosts: dict[str, float] = {}  # known host -> UTC time when a node was last seen there
     schedulers: dict[int, str] = {}  # node ID -> address at which the scheduler was reached
 
 
-_decode = msgspec.json.Decoder(_Kept).decode
+_decode = msgspec.json.Decoder(_SavedAddresses).decode
 
 
-class Addresses:
+class AddressPersister:
     """Loads and saves the mesh's known addresses."""
 
     def __init__(self, path: Path, mesh: Mesh) -> None:
@@ -47,23 +47,23 @@ class Addresses:
         """
         try:
             text = read_private(self._path)
-            kept = _decode(text) if text is not None else _Kept()
+            saved = _decode(text) if text is not None else _SavedAddresses()
         except (ConfigError, msgspec.DecodeError) as error:
             log("warning", "cannot read the known addresses file", path=self._path, reason=str(error))
             return
         now = monotonic()
         now_utc = time.time()
-        self._mesh.handshake_limiter.remember(
-            {host: max(0.0, now_utc - seen_utc) for host, seen_utc in kept.hosts.items()}, now
+        self._mesh.handshake_limiter.restore(
+            {host: max(0.0, now_utc - seen_utc) for host, seen_utc in saved.hosts.items()}, now
         )
-        for node_id, address in kept.schedulers.items():
+        for node_id, address in saved.schedulers.items():
             self._mesh.address_book.on_reached(node_id, "", address, now)
 
-    async def keep_saving(self) -> None:
+    async def save_periodically(self) -> None:
         """Save the addresses periodically, and one last time on cancellation."""
         try:
             while True:
-                await asyncio.sleep(SAVE_EVERY_S)
+                await asyncio.sleep(SAVE_INTERVAL_S)
                 text = self._refresh_and_encode()
                 await asyncio.to_thread(self._save, text)
         finally:
@@ -79,8 +79,8 @@ class Addresses:
                 mesh.handshake_limiter.mark_known(host, now)
         for peer in mesh.peers():
             mesh.address_book.on_disconnected(peer.node.node_id, now)
-        hosts = {host: float(round(now_utc - ago_s)) for host, ago_s in mesh.handshake_limiter.known_hosts(now).items()}
-        return msgspec.json.encode(_Kept(hosts, mesh.address_book.where_met(now)))
+        hosts = {host: float(round(now_utc - age_s)) for host, age_s in mesh.handshake_limiter.known_hosts(now).items()}
+        return msgspec.json.encode(_SavedAddresses(hosts, mesh.address_book.recent_addresses(now)))
 
     def _save(self, text: bytes) -> None:
         if text == self._saved:

@@ -13,10 +13,10 @@ import msgspec
 
 from taskd.api.bodies import read_error
 from taskd.api.service import ApiResponse
-from taskd.daemon.file_process import FileProcessMonitor
-from taskd.daemon.file_transfers import ask, open_session
+from taskd.daemon.file_server_monitor import FileServerMonitor
+from taskd.daemon.file_transfers import open_session, request_file_server
 from taskd.daemon.logs import log
-from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.shell import monotonic
 from taskd.errors import DiskFull, FilesDamaged, Unavailable
 from taskd.files.verify import VerifyingReader
@@ -25,8 +25,8 @@ from taskd.schema.cluster import FileStore
 
 RETRY_S = 1.0
 DOWNLOAD_RETRY_S = 20.0  # How long a failing download is retried. Long enough for a leader failover.
-COUNT_S = 1.0
-DOWNLOADS_MAX = 3
+PROGRESS_INTERVAL_S = 1.0
+DOWNLOAD_TRIES_MAX = 3
 
 OnBytes = Callable[[int], None]
 
@@ -34,8 +34,8 @@ OnBytes = Callable[[int], None]
 class ArchiveAccess:
     """Access to a scheduler's file store, or to the cache of a worker-only node."""
 
-    def __init__(self, process: FileProcessMonitor) -> None:
-        self.wait_for_room: Callable[[int], Awaitable[None]] | None = None  # on a worker: see Evictor
+    def __init__(self, process: FileServerMonitor) -> None:
+        self.wait_for_space: Callable[[int], Awaitable[None]] | None = None  # on a worker: see Evictor
         self._process = process
 
     @property
@@ -55,19 +55,20 @@ class ArchiveAccess:
         except OSError:
             return 0
 
-    async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
+    async def open(self, name: str, on_bytes: OnBytes, *, should_verify: bool = False) -> int:
         """Open an archive, downloading it if necessary. The returned descriptor stays valid after a cache eviction.
 
         `on_bytes` is called with the size of each chunk received or verified. With `should_verify`, a corrupt local
         archive is removed and downloaded again. Raises OSError and TaskdError.
         """
         store = self.store
-        for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
+        # In a small cache, another download can evict the archive before we open it.
+        for _ in range(DOWNLOAD_TRIES_MAX):
             if not store.renew(name):
-                await _count_arrivals(self._download(name), store, name, on_bytes)
-                verifies = False  # The file server verified the download.
+                await _download_with_progress(self._download(name), store, name, on_bytes)
+                should_verify = False  # The file server verified the download.
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
-                if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
+                if not should_verify or await _verify_or_remove(store, name, file.fileno(), on_bytes):
                     return os.dup(file.fileno())
         raise DiskFull("the worker's cache is too small for its tasks' files: increase [node] files_max")
 
@@ -76,35 +77,35 @@ class ArchiveAccess:
 
         DiskFull is not retried. A worker frees space before raising it, so that the next download fits.
         """
-        until = math.inf
+        deadline = math.inf
         while (response := await self.try_download(name)).status >= 400:
-            problem = error_of(response)
-            if response.status == DiskFull.status and self.wait_for_room is not None:
-                await self.wait_for_room(read_error(response.body).error.details.get("free_bytes_needed", 0))
+            error = error_from_response(response)
+            if response.status == DiskFull.status and self.wait_for_space is not None:
+                await self.wait_for_space(read_error(response.body).error.details.get("free_bytes_needed", 0))
             # The retry period starts at the first failure.
-            until = min(until, monotonic() + DOWNLOAD_RETRY_S)
-            if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
-                raise problem
+            deadline = min(deadline, monotonic() + DOWNLOAD_RETRY_S)
+            if not isinstance(error, Unavailable) or response.status == DiskFull.status or monotonic() > deadline:
+                raise error
             await asyncio.sleep(RETRY_S)
 
     async def try_download(self, name: str) -> ApiResponse:
         """Request the first byte of an archive, which makes the file server download it if it is missing."""
-        return await self.ask("GET", name, Range="bytes=0-0")
+        return await self.request("GET", name, Range="bytes=0-0")
 
-    async def ask(self, method: str, name: str, **headers: str) -> ApiResponse:
+    async def request(self, method: str, name: str, **headers: str) -> ApiResponse:
         """Send a request to the file server. Only for requests with a small response."""
         async with open_session(self._process.socket) as session:
-            return await ask(session, method, name, **headers)
+            return await request_file_server(session, method, name, **headers)
 
     async def usage(self) -> FileStore:
         """Return the store's usage per owner. Raises Unavailable."""
-        response = await self.ask("GET", "")
+        response = await self.request("GET", "")
         if response.status != HTTPStatus.OK:
-            raise error_of(response)
+            raise error_from_response(response)
         return msgspec.json.decode(response.body, type=FileStore)
 
 
-async def _count_arrivals(
+async def _download_with_progress(
     download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
 ) -> None:
     """Run a download, calling `on_bytes` every PROGRESS_INTERVAL_S with the number of new bytes.
@@ -112,24 +113,24 @@ async def _count_arrivals(
     If the download restarts, bytes are not counted twice.
     """
     counted_bytes = 0
-    running = asyncio.create_task(download)
+    download_task = asyncio.create_task(download)
     try:
-        while not running.done():
-            await asyncio.wait([running], timeout=COUNT_S)
-            new_bytes = max(0, store.arrived_bytes(name) - counted_bytes)
+        while not download_task.done():
+            await asyncio.wait([download_task], timeout=PROGRESS_INTERVAL_S)
+            new_bytes = max(0, store.received_bytes(name) - counted_bytes)
             counted_bytes += new_bytes
             on_bytes(new_bytes)
     finally:
-        running.cancel()
-    await running
+        download_task.cancel()
+    await download_task
 
 
-async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
+async def _verify_or_remove(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
     """Verify an open archive, and remove it if it is damaged. Raises OSError."""
     with VerifyingReader(descriptor, name) as reader:
         try:
-            while part := await asyncio.to_thread(reader.read_unhashed):
-                on_bytes(len(part))
+            while chunk := await asyncio.to_thread(reader.read_unhashed):
+                on_bytes(len(chunk))
             reader.verify()
         except FilesDamaged as error:
             log("warning", "downloading corrupt task files again", reason=error.message)

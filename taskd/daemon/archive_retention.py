@@ -16,30 +16,37 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 
-from taskd.api.service import CleanedArchives, CleanOrder, MetadataRows
-from taskd.core.tasks.archives import archives_of_task, made_archives
+from taskd.api.service import CleanedArchives, CleanRequest, MetadataRows
+from taskd.core.tasks.archives import archives_of_task, output_archives
 from taskd.core.tasks.spec import decode_record
-from taskd.daemon.archive_names import HeldTasks, names_of_schedules, tasks_that_name
+from taskd.daemon.archive_references import HeldTasks, archives_of_schedules, tasks_referencing
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
-from taskd.daemon.old_copies import OldCopies
 from taskd.daemon.shell import monotonic
+from taskd.daemon.snapshot_pruning import SnapshotPruner
 from taskd.errors import Overloaded, StoreError, Unavailable
-from taskd.fileserver.blob_store import EXPIRED_UTC, RELEASED_UTC, SPARE_UTC, UNNAMED_S, ArchiveStore, OldKind
+from taskd.fileserver.blob_store import (
+    EXPIRED_UTC,
+    RELEASED_UTC,
+    SPARE_UTC,
+    UNREFERENCED_TTL_S,
+    ArchiveStore,
+    EvictableKind,
+)
 from taskd.protocol.messages import TaskRow
-from taskd.scheduler.disk.ages import stored_old_commits
+from taskd.scheduler.disk.ages import stored_commits_older_than
 from taskd.store.base import UNFINISHED, Query, Store
 
-COPIES_S = 30.0  # Interval between scans for superseded snapshots.
+SNAPSHOT_PRUNE_S = 30.0  # Interval between scans for superseded snapshots.
 PURGE_S = 600.0  # Interval between purges.
 REVIEW_S = 86_400.0  # Interval between purges that also review the evictable archives.
-PAUSE_S_MIN = 1.0  # The intervals shrink to a tenth of a short `finished_age_max`, but not below this.
-TIME_SHARE = 0.05  # Intervals grow with the database so that scans take at most this fraction of the time.
+INTERVAL_S_MIN = 1.0  # The intervals shrink to a tenth of a short `finished_age_max`, but not below this.
+DUTY_CYCLE_MAX = 0.05  # Intervals grow with the database so that scans take at most this fraction of the time.
 IDLE_S = 300.0  # More recently used archives are not cleaned, because their task or result may not be written yet.
 
 
 @dataclass
-class _Claims:
+class _ArchiveClaims:
     """Archives classified by what the tasks in the database need from them.
 
     `safe` archives are kept, `evictable` ones are kept until their space is needed, and `deletable` ones can be
@@ -47,16 +54,16 @@ class _Claims:
     """
 
     safe: set[str] = field(default_factory=set)
-    old: dict[str, tuple[OldKind, float]] = field(default_factory=dict)  # with the latest task finish time
-    outlived: set[str] = field(default_factory=set)  # sent files and superseded snapshots of expired tasks
+    evictable: dict[str, tuple[EvictableKind, float]] = field(default_factory=dict)  # with the latest task finish time
+    deletable: set[str] = field(default_factory=set)  # sent files and superseded snapshots of expired tasks
 
-    def add_old_task(self, row: TaskRow, names: set[str]) -> None:
+    def add_expired_task(self, row: TaskRow, names: set[str]) -> None:
         """Classify an expired task's archives: its results and final snapshot are evictable, the rest deletable."""
-        results = made_archives(row) & names
-        for name in _lasting_archives(row) & names:
-            kind, ended_utc = self.old.get(name, ("states", 0.0))
-            self.old[name] = "results" if name in results else kind, max(ended_utc, row.finished_s)
-        self.outlived |= names
+        results = output_archives(row) & names
+        for name in _archives_kept_after_expiry(row) & names:
+            kind, finished_utc = self.evictable.get(name, ("states", 0.0))
+            self.evictable[name] = "results" if name in results else kind, max(finished_utc, row.finished_s)
+        self.deletable |= names
 
 
 class ArchiveRetention:
@@ -66,57 +73,58 @@ class ArchiveRetention:
         self._files = files
         self._store = store
         self._metadata = metadata
-        self._reviewed_with = files.process.config  # Increasing `finished_age_max` makes evictable archives safe again.
+        # Increasing `finished_age_max` makes evictable archives safe again.
+        self._reviewed_config = files.process.config
         self._reviewed_at = -inf
-        self._unnamed_since: dict[str, float] = {}  # archives that were unreferenced when last checked
+        self._unreferenced_since: dict[str, float] = {}  # archives that were unreferenced when last checked
 
     async def run(self, is_state_lost: Callable[[], bool]) -> None:
         """Purge archives and prune snapshots, each at its own interval, until canceled.
 
         Nothing is deleted while the database's state is lost, because the tasks may be recovered.
         """
-        await self._files.deletion.watch_old_archives()
-        old_copies = OldCopies(self._files.deletion.lock)
-        pause_s = self._pause_s(COPIES_S, monotonic())
-        purge_at = monotonic() + self._pause_s(PURGE_S, monotonic())
+        await self._files.deletion.ensure_eviction_running()
+        snapshot_pruner = SnapshotPruner(self._files.deletion.lock)
+        interval_s = self._next_interval_s(SNAPSHOT_PRUNE_S, monotonic())
+        purge_at = monotonic() + self._next_interval_s(PURGE_S, monotonic())
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(interval_s)
             if is_state_lost():
                 continue
             try:
-                if (began_at := monotonic()) >= purge_at:
-                    purge_at = began_at + PURGE_S  # in case the purge fails
+                if (started_at := monotonic()) >= purge_at:
+                    purge_at = started_at + PURGE_S  # in case the purge fails
                     await self.purge()
-                    purge_at = monotonic() + self._pause_s(PURGE_S, began_at)
-                began_at = monotonic()
-                await old_copies.prune(self._files.access.store, self._store, self._metadata)
-                pause_s = min(self._pause_s(COPIES_S, began_at), PURGE_S)
+                    purge_at = monotonic() + self._next_interval_s(PURGE_S, started_at)
+                started_at = monotonic()
+                await snapshot_pruner.prune(self._files.access.store, self._store, self._metadata)
+                interval_s = min(self._next_interval_s(SNAPSHOT_PRUNE_S, started_at), PURGE_S)
             except (OSError, StoreError, Unavailable, Overloaded) as error:
                 log("error", "cannot delete expired task files", reason=str(error))
 
-    def _pause_s(self, usual_s: float, began_at: float) -> float:
+    def _next_interval_s(self, default_s: float, started_at: float) -> float:
         """Return how long to wait before repeating a scan that began at `started_at` and just finished.
 
         The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
         """
         age_max_s = self._files.process.config.scheduler.finished_age_max or inf
-        return max(PAUSE_S_MIN, min(usual_s, age_max_s / 10), (monotonic() - began_at) / TIME_SHARE)
+        return max(INTERVAL_S_MIN, min(default_s, age_max_s / 10), (monotonic() - started_at) / DUTY_CYCLE_MAX)
 
-    async def _age_test(self) -> Callable[[TaskRow], bool]:
+    async def _make_expiry_check(self) -> Callable[[TaskRow], bool]:
         """Return a predicate that tests whether a task finished more than `finished_age_max` ago.
 
         The wall clock may be wrong, so the commit that finished the task must also be that old in leader uptime.
         """
         archives = self._files.access.store
         loaded = await self._store.load()  # With a shared database, a standby has no commit ages in memory.
-        old_commits = stored_old_commits(loaded, self._files.process.config.scheduler.finished_age_max)
+        expired_commits = stored_commits_older_than(loaded, self._files.process.config.scheduler.finished_age_max)
 
-        def is_old(row: TaskRow) -> bool:
+        def is_expired(row: TaskRow) -> bool:
             if not row.finished_s or not archives.is_expired(row.finished_s):
                 return False
-            return old_commits.covers(decode_record(row.record).decided or row.commit_id)
+            return expired_commits.covers(decode_record(row.record).decided or row.commit_id)
 
-        return is_old
+        return is_expired
 
     # -- Periodic purge ------------------------------------------------------------------------------------------------
 
@@ -126,22 +134,22 @@ class ArchiveRetention:
         Archives that are already evictable are reviewed once a day and after a settings change.
         """
         archives = self._files.access.store
-        for name in await names_of_schedules(self._metadata):
+        for name in await archives_of_schedules(self._metadata):
             archives.renew(name)
-        await asyncio.to_thread(archives.correct_times)
+        await asyncio.to_thread(archives.clamp_future_times)
         expired = await asyncio.to_thread(archives.expired)
         released = {name for name, used_utc in expired.items() if used_utc == RELEASED_UTC}
         await self._purge_released(released, archives)
         names = expired.keys() - released
-        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.process.config != self._reviewed_with:
-            self._reviewed_with = self._files.process.config
+        if monotonic() >= self._reviewed_at + REVIEW_S or self._files.process.config != self._reviewed_config:
+            self._reviewed_config = self._files.process.config
             self._reviewed_at = monotonic()
             await asyncio.to_thread(archives.tombstones.trim)
-            names.update(archive.name for archive in await asyncio.to_thread(archives.all_old))
-        names |= self._unnamed_since.keys()
+            names.update(archive.name for archive in await asyncio.to_thread(archives.list_evictable))
+        names |= self._unreferenced_since.keys()
         if names:
             await self._purge_by_claims(names, expired, archives)
-        await self._files.deletion.watch_old_archives()
+        await self._files.deletion.ensure_eviction_running()
 
     async def _purge_by_claims(self, names: set[str], expired: dict[str, float], archives: ArchiveStore) -> None:
         """Keep, mark as evictable, or delete each archive, depending on the tasks that reference it.
@@ -150,36 +158,36 @@ class ArchiveRetention:
         because the clock may be wrong and a new archive's task may not have arrived yet.
         """
         with self._files.deletion.pins.watch() as pinned:
-            claims = await self._claims_on(names)
-            unnamed = names - claims.safe - claims.outlived
-            self._unnamed_since = {name: self._unnamed_since.get(name, monotonic()) for name in unnamed}
+            claims = await self._classify(names)
+            unreferenced = names - claims.safe - claims.deletable
+            self._unreferenced_since = {name: self._unreferenced_since.get(name, monotonic()) for name in unreferenced}
             for name in names:
                 async with self._files.deletion.lock:
                     if name in claims.safe or name in pinned:
-                        if expired.get(name) not in (EXPIRED_UTC, SPARE_UTC):  # These marks belong to OldCopies.
-                            await asyncio.to_thread(archives.extend, name)
-                    elif name in claims.old:
+                        if expired.get(name) not in (EXPIRED_UTC, SPARE_UTC):  # These marks belong to SnapshotPruner.
+                            await asyncio.to_thread(archives.extend_expiry, name)
+                    elif name in claims.evictable:
                         if name in expired:
-                            await asyncio.to_thread(archives.retire, name, *claims.old[name])
-                    elif name in claims.outlived or monotonic() - self._unnamed_since[name] >= UNNAMED_S:
-                        self._unnamed_since.pop(name, None)
+                            await asyncio.to_thread(archives.retire, name, *claims.evictable[name])
+                    elif name in claims.deletable or monotonic() - self._unreferenced_since[name] >= UNREFERENCED_TTL_S:
+                        self._unreferenced_since.pop(name, None)
                         await asyncio.to_thread(archives.purge, name)
                 await asyncio.sleep(0)
 
-    async def _claims_on(self, names: set[str]) -> _Claims:
+    async def _classify(self, names: set[str]) -> _ArchiveClaims:
         """Scan all tasks for references to these archives, and classify the archives by whether they are needed."""
-        is_old = await self._age_test()
+        is_expired = await self._make_expiry_check()
         held = HeldTasks(self._store)
-        await held.add_sources()
-        await held.add_sweeps(is_old)
-        claims = _Claims()
+        await held.add_file_sources()
+        await held.add_unexpired_sweeps(is_expired)
+        claims = _ArchiveClaims()
         undecided = set(names)
-        async for row, named in tasks_that_name(undecided, self._store, Query()):
-            if row.id in held or not is_old(row):
-                claims.safe |= named
-                undecided -= named
+        async for row, referenced in tasks_referencing(undecided, self._store, Query()):
+            if row.id in held or not is_expired(row):
+                claims.safe |= referenced
+                undecided -= referenced
             else:
-                claims.add_old_task(row, named)
+                claims.add_expired_task(row, referenced)
         return claims
 
     async def _purge_released(self, names: set[str], archives: ArchiveStore) -> None:
@@ -188,64 +196,66 @@ class ArchiveRetention:
         A task needs an archive that it references if the task is unfinished or finished after the archive was cleaned.
         """
         cleaned = await asyncio.to_thread(lambda: {name: archives.tombstones.cleaned_utc(name) for name in names})
-        first_utc = min(filter(None, cleaned.values()), default=None)
+        earliest_utc = min(filter(None, cleaned.values()), default=None)
         unneeded = set(names)
-        query = UNFINISHED if first_utc is None else Query(ended_after_utc=first_utc)
-        async for row, named in tasks_that_name(unneeded, self._store, query):
-            unneeded -= {name for name in named if _keeps_released(row, cleaned[name])}
+        query = UNFINISHED if earliest_utc is None else Query(finished_after_utc=earliest_utc)
+        async for row, referenced in tasks_referencing(unneeded, self._store, query):
+            unneeded -= {name for name in referenced if _needs_released_archive(row, cleaned[name])}
         for name in names:
             async with self._files.deletion.lock:
                 if name in unneeded:
                     await asyncio.to_thread(archives.purge, name)
                 elif cleaned[name] is None:
-                    await asyncio.to_thread(archives.extend, name)
+                    await asyncio.to_thread(archives.extend_expiry, name)
                 else:  # Other schedulers fetch only archives that were used after their deletion.
                     await asyncio.to_thread(archives.renew, name)
 
     # -- taskd clean ---------------------------------------------------------------------------------------------------
 
-    async def clean(self, order: CleanOrder) -> CleanedArchives:
+    async def clean(self, request: CleanRequest) -> CleanedArchives:
         """Delete the archives requested by `taskd clean`, here and on the connected standbys.
 
         An archive is kept if another task or a schedule needs it, another user sent it, or it was used recently.
         """
         archives = self._files.access.store
         # An archive used after its task finished may belong to a task whose row has not been written yet.
-        used_before_utc = await asyncio.to_thread(_candidates, order, archives)
+        used_before_utc = await asyncio.to_thread(_clean_candidates, request, archives)
         deleted_bytes = 0
-        staying = set(used_before_utc)
+        retained = set(used_before_utc)
         with self._files.deletion.pins.watch() as pinned:
-            for name in await self._only_named_by(order.tasks, set(used_before_utc)):
+            for name in await self._referenced_only_by(request.tasks, set(used_before_utc)):
                 async with self._files.deletion.lock:
                     # The user is empty if the sender is unknown.
-                    may_owners_delete = archives.sender(name).user in ("", *order.owners)
+                    can_owners_delete = archives.sender(name).user in ("", *request.owners)
                     if (
-                        may_owners_delete
+                        can_owners_delete
                         and name not in pinned
                         and not archives.was_used_since(name, used_before_utc[name])
                     ):
                         deleted_bytes += await asyncio.to_thread(archives.clean, name)
-                        staying.remove(name)
+                        retained.remove(name)
                         await self._files.deletion.announce_clean(name)
-        return CleanedArchives(deleted_bytes, staying.difference(await asyncio.to_thread(archives.absent, staying)))
+        return CleanedArchives(
+            deleted_bytes, retained.difference(await asyncio.to_thread(archives.find_absent, retained))
+        )
 
-    async def _only_named_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
+    async def _referenced_only_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
         """Remove from `names` the archives that a schedule or a task outside `tasks` needs, and return the rest."""
-        names -= await names_of_schedules(self._metadata)
+        names -= await archives_of_schedules(self._metadata)
         if not names:
             return names
-        is_old = await self._age_test()
+        is_expired = await self._make_expiry_check()
         sources = HeldTasks(self._store)
-        await sources.add_sources()
-        async for row, named in tasks_that_name(names, self._store, Query()):
+        await sources.add_file_sources()
+        async for row, referenced in tasks_referencing(names, self._store, Query()):
             if row.id in sources:
-                names -= named
+                names -= referenced
             elif row.id not in tasks:
-                names -= _lasting_archives(row) if is_old(row) else named
+                names -= _archives_kept_after_expiry(row) if is_expired(row) else referenced
         return names
 
 
-def _keeps_released(row: TaskRow, cleaned_utc: float | None) -> bool:
+def _needs_released_archive(row: TaskRow, cleaned_utc: float | None) -> bool:
     """Whether a task needs a released archive that it references. `cleaned_utc` is None if it was not cleaned."""
     if not row.finished_s:
         return True
@@ -254,21 +264,21 @@ def _keeps_released(row: TaskRow, cleaned_utc: float | None) -> bool:
     return row.finished_s > cleaned_utc
 
 
-def _lasting_archives(row: TaskRow) -> set[str]:
+def _archives_kept_after_expiry(row: TaskRow) -> set[str]:
     """Return the archives that an expired task still retains: its results and its newest snapshot."""
-    return made_archives(row) | archives_of_task(row).of_newest
+    return output_archives(row) | archives_of_task(row).newest_snapshot_archives
 
 
-def _candidates(order: CleanOrder, archives: ArchiveStore) -> dict[str, float]:
+def _clean_candidates(request: CleanRequest, archives: ArchiveStore) -> dict[str, float]:
     """Map each archive that `taskd clean` may delete to a UTC cutoff. An archive used after its cutoff is kept.
 
     The cutoff is when its last task finished, but no earlier than IDLE_S ago. Blocking.
     """
     # All uploads of idle owners are candidates, even those that have no task and thus no finish time.
-    ended = dict.fromkeys(archives.sent_by(order.idle_owners), 0.0) if order.idle_owners else {}
-    ended |= order.archives
+    finish_times = dict.fromkeys(archives.sent_by(request.idle_owners), 0.0) if request.idle_owners else {}
+    finish_times |= request.archives
     idle_since_utc = time.time() - IDLE_S
-    for name, deletion in archives.absent(ended).items():
+    for name, deletion in archives.find_absent(finish_times).items():
         if deletion is None or deletion.reason != "evicted":  # An evicted archive may still be on a standby.
-            del ended[name]
-    return {name: max(ended_utc, idle_since_utc) for name, ended_utc in ended.items()}
+            del finish_times[name]
+    return {name: max(finished_utc, idle_since_utc) for name, finished_utc in finish_times.items()}

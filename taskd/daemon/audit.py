@@ -17,13 +17,13 @@ import msgspec
 from msgspec import Struct
 
 from taskd.api.service import ApiRequest, ApiResponse
-from taskd.core.effects import Forged
+from taskd.core.effects import ReportForgery
 from taskd.daemon.logs import log
-from taskd.transport.refusal_log import RefusalLog
-from taskd.util.formats.urls import public_url
+from taskd.transport.rejection_log import RejectionLog
+from taskd.util.formats.urls import redact_http_url
 
 TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one record.
-_SUBMISSION = "/v1/tasks"
+_SUBMISSION_PATH = "/v1/tasks"
 
 _encode = msgspec.json.Encoder().encode
 
@@ -39,7 +39,7 @@ class AuditRecord(Struct, frozen=True, omit_defaults=True):
     path: str
     status: int
     query: dict[str, str] = {}
-    did: str = ""
+    action: str = msgspec.field(default="", name="did")
 
 
 class AuditLog:
@@ -51,8 +51,8 @@ class AuditLog:
         self._bytes_max = bytes_max
         self._fd = -1
         self._size_bytes = 0
-        self._error_log = RefusalLog(log)
-        self._forgery_log = RefusalLog(self._note_forged)
+        self._error_log = RejectionLog(log)
+        self._forgery_log = RejectionLog(self._write_forgery)
         if bytes_max:
             self._open()
 
@@ -66,7 +66,7 @@ class AuditLog:
         at = datetime.fromtimestamp(now_utc, UTC).isoformat(timespec="milliseconds")
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         if "url" in query:
-            query["url"] = public_url(request.query["url"])[:TEXT_CHARS_MAX]
+            query["url"] = redact_http_url(request.query["url"])[:TEXT_CHARS_MAX]
         caller = request.caller
         record = AuditRecord(
             at=at,
@@ -77,18 +77,18 @@ class AuditLog:
             path=request.path[:TEXT_CHARS_MAX],
             status=response.status,
             query=query,
-            did=response.did,
+            action=response.audit_note,
         )
-        if request.path != _SUBMISSION and not request.path.startswith("/v1/executors/"):  # These are routine.
-            asked = f"{record.method} {record.path}"
-            if record.status >= 400 and not record.did:
-                log("info", f"{record.user} was refused {asked}", status=record.status, source=record.source)
+        if request.path != _SUBMISSION_PATH and not request.path.startswith("/v1/executors/"):  # These are routine.
+            request_line = f"{record.method} {record.path}"
+            if record.status >= 400 and not record.action:
+                log("info", f"{record.user} was refused {request_line}", status=record.status, source=record.source)
             else:
-                log("info", f"{record.user} {record.did or f'did {asked}'}", source=record.source)
+                log("info", f"{record.user} {record.action or f'did {request_line}'}", source=record.source)
         if self._bytes_max:
             self._write(record)
 
-    def record_forgery(self, effect: Forged) -> None:
+    def record_forgery(self, effect: ReportForgery) -> None:
         """Record that a worker reported attempts that it was never assigned. Limited to one line a minute per
         worker.
         """
@@ -103,11 +103,11 @@ class AuditLog:
             count=effect.count,
         )
 
-    def _note_forged(self, level: str, event: str, **fields: object) -> None:
+    def _write_forgery(self, level: str, event: str, **fields: object) -> None:
         """Write a forgery that passed the rate limit in `record_forgery` to the log and the audit file."""
         log(level, event, **fields)
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
-        did = f"{event}: {fields['fence']}"
+        action = f"{event}: {fields['fence']}"
         if self._bytes_max:
             self._write(
                 AuditRecord(
@@ -118,7 +118,7 @@ class AuditLog:
                     method=str(fields["message"]),
                     path="",
                     status=403,
-                    did=did,
+                    action=action,
                 )
             )
 
@@ -134,8 +134,10 @@ class AuditLog:
                 self._open()
             self._size_bytes += os.write(self._fd, line)
         except OSError as error:
-            text = "cannot write the audit file"
-            self._error_log.log_throttled("", time.monotonic(), "error", text, path=self._path, reason=error.strerror)
+            message = "cannot write the audit file"
+            self._error_log.log_throttled(
+                "", time.monotonic(), "error", message, path=self._path, reason=error.strerror
+            )
 
     def close(self) -> None:
         """Close the file. The next line opens it again, because it may have been renamed."""

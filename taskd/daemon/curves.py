@@ -12,12 +12,12 @@ import msgspec
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.curves.queries import RecordedStream, SeriesQuery, StoredStream
 from taskd.errors import Forbidden, Unavailable
-from taskd.util.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.util.ipc.frames import READ_BYTES, encode_frame, take_frames
 from taskd.util.system import subprograms
 from taskd.worker.runner.output.output import Output
 
 CURVES_PATH = "/internal/curves"
-ANSWER_S_MAX = 20.0
+RESPONSE_S_MAX = 20.0
 CLOSE_S_MAX = 1.0
 
 _decode_query = msgspec.msgpack.Decoder(SeriesQuery).decode
@@ -35,9 +35,9 @@ class CurveProcess:
         self._lock = asyncio.Lock()
         self._process: Process | None = None
         self._received = bytearray()
-        self._answer_due_at: float | None = None  # set while a response is outstanding
+        self._response_deadline: float | None = None  # set while a response is outstanding
 
-    async def answer(self, request: ApiRequest) -> ApiResponse:
+    async def handle_request(self, request: ApiRequest) -> ApiResponse:
         """Handle a SeriesQuery from the leader. Raises Forbidden."""
         if request.origin != "scheduler":  # The leader already authorized the caller.
             raise Forbidden("only a scheduler may request task curves")
@@ -52,16 +52,16 @@ class CurveProcess:
 
     async def read(self, source: StoredStream | RecordedStream, points_max: int) -> bytes:
         """Read the curves from an output stream. On failure, retry once in a new subprocess."""
-        question = framed(msgspec.msgpack.encode((source, points_max)))
+        request_frame = encode_frame(msgspec.msgpack.encode((source, points_max)))
         async with self._lock:
             with contextlib.suppress(Unavailable):  # The subprocess may have just exited after idling.
-                return await self._ask(question)
-            return await self._ask(question)
+                return await self._request(request_frame)
+            return await self._request(request_frame)
 
     async def close(self) -> None:
         process = self._process
         self._process = None
-        self._answer_due_at = None
+        self._response_deadline = None
         self._received.clear()
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -69,17 +69,17 @@ class CurveProcess:
             with contextlib.suppress(TimeoutError):  # It is stuck on a hung disk.
                 await asyncio.wait_for(process.communicate(), CLOSE_S_MAX)
 
-    async def _ask(self, question: bytes) -> bytes:
+    async def _request(self, request_frame: bytes) -> bytes:
         """Send a request and return its response. Start the subprocess if necessary, and kill it on failure."""
         try:
-            process = self._process = self._process or await _start()
-            if self._answer_due_at is not None:
+            process = self._process = self._process or await _start_process()
+            if self._response_deadline is not None:
                 await self._receive(process)  # Discard the response to an earlier, canceled request.
             assert process.stdin is not None
             if process.stdin.is_closing():
                 raise EOFError
-            process.stdin.write(question)
-            self._answer_due_at = asyncio.get_running_loop().time() + ANSWER_S_MAX
+            process.stdin.write(request_frame)
+            self._response_deadline = asyncio.get_running_loop().time() + RESPONSE_S_MAX
             return await self._receive(process)
         except (OSError, EOFError) as error:
             await self.close()
@@ -88,16 +88,16 @@ class CurveProcess:
     async def _receive(self, process: Process) -> bytes:
         """Wait for the subprocess's next response. Raises EOFError, TimeoutError."""
         assert process.stdout is not None
-        async with asyncio.timeout_at(self._answer_due_at):
+        async with asyncio.timeout_at(self._response_deadline):
             while not (frames := take_frames(self._received)):
                 if not (data := await process.stdout.read(READ_BYTES)):
                     raise EOFError
                 self._received += data
-        self._answer_due_at = None
+        self._response_deadline = None
         return frames[0]
 
 
-async def _start() -> Process:
+async def _start_process() -> Process:
     return await asyncio.create_subprocess_exec(
         *subprograms.command("curves"),
         stdin=PIPE,

@@ -36,9 +36,9 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
     `path` is the state directory for the current host name. Raises ConfigError to refuse, and OSError if the
     directories cannot be read.
     """
-    missing = [role for role in roles if not (path / role).exists()]
+    missing_roles = [role for role in roles if not (path / role).exists()]
     for other in sorted(path.parent.iterdir()):
-        if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
+        if other == path or not _has_state(other, missing_roles) or _belongs_to_other_machine(other):
             continue
         if _is_in_use(other):  # Probably a clone of this machine with the same machine ID.
             advice = (
@@ -46,10 +46,10 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
             )
             log("warning", "this daemon starts with an empty state directory", advice=advice)
             continue
-        raise _refusal(other, path, missing)
+        raise _earlier_state_error(other, path, missing_roles)
 
 
-def mark_as_own(path: Path) -> None:
+def record_machine_id(path: Path) -> None:
     """Record in a state directory that it belongs to this machine."""
     machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
@@ -63,11 +63,11 @@ def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
     return has_identity and any((directory / role / LOCK_NAME).is_file() for role in roles)
 
 
-def _is_of_another_machine(directory: Path) -> bool:
+def _belongs_to_other_machine(directory: Path) -> bool:
     """Whether another machine uses this directory. False if unknown."""
-    theirs = read_or_empty(directory / _MACHINE_NAME)
-    ours = _machine_digest()
-    return bool(theirs and ours) and theirs != ours
+    recorded = read_or_empty(directory / _MACHINE_NAME)
+    current = _machine_digest()
+    return bool(recorded and current) and recorded != current
 
 
 def _is_in_use(directory: Path) -> bool:
@@ -83,17 +83,17 @@ def _is_in_use(directory: Path) -> bool:
     return False
 
 
-def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
+def _earlier_state_error(earlier: Path, path: Path, missing_roles: Sequence[Role]) -> ConfigError:
     """Build the error that explains how to adopt the state in `earlier`, or how to start empty."""
     # Move all roles together, because a node with both keeps its identity in the scheduler's directory.
     roles_with_state = [role for role in _ROLES if _has_state(earlier, [role])]
     moved = [earlier / role for role in roles_with_state if not (path / role).exists()]
-    move = shlex.join(["mv", *map(str, moved), f"{path}/"])
-    make = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing)])
+    move_command = shlex.join(["mv", *map(str, moved), f"{path}/"])
+    mkdir_command = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing_roles)])
     return ConfigError(
         f"{path} has no state yet, but {earlier} does: {earlier.name} may be an earlier name of this machine.\n"
-        f"To keep those tasks and the node ID, stop any daemon that uses them and run:\n  {move}\n"
-        f"If they belong to another machine, or to start empty, run:\n  {make}"
+        f"To keep those tasks and the node ID, stop any daemon that uses them and run:\n  {move_command}\n"
+        f"If they belong to another machine, or to start empty, run:\n  {mkdir_command}"
     )
 
 

@@ -21,12 +21,18 @@ from taskd.api.service import ApiResponse, Caller, StreamedBody
 from taskd.api.time_slicing import FairShare
 from taskd.errors import NotFound, TaskdError, Unavailable, WorkerUnreachable
 from taskd.fileserver.main import CONNECTIONS_MAX, sender_headers, sender_of
-from taskd.util.ipc.stream_frames import FRAME_BYTES_MAX, FRAME_HEAD, SWITCHED, FrameKind, request_head
+from taskd.util.ipc.stream_frames import (
+    FRAME_BYTES_MAX,
+    FRAME_HEADER,
+    UPGRADE_RESPONSE,
+    FrameKind,
+    build_stream_request,
+)
 
 # Concurrent transfers; the rest wait. The daemon needs its other file server connections for tasks.
 TRANSFERS_MAX = CONNECTIONS_MAX // 2
 USER_TRANSFERS_MAX = 8
-STREAM_SILENCE_S = 60.0
+STREAM_IDLE_TIMEOUT_S = 60.0
 
 
 class FileTransfers:
@@ -34,7 +40,7 @@ class FileTransfers:
 
     def __init__(self, socket: str) -> None:
         self._socket = socket
-        self._running = FairShare(TRANSFERS_MAX, USER_TRANSFERS_MAX)
+        self._slots = FairShare(TRANSFERS_MAX, USER_TRANSFERS_MAX)
 
     async def put(self, caller: Caller, name: str, upload: StreamedBody) -> ApiResponse:
         """Store an archive. `upload` is read only after the leader has accepted its size.
@@ -43,7 +49,7 @@ class FileTransfers:
         """
         headers = {"Content-Length": str(upload.size)}
         async with self._request(caller, "PUT", name, headers, data=upload.parts, expect100=True) as response:
-            return await read_whole(response)
+            return await read_response(response)
 
     async def get(self, caller: Caller, name: str) -> ApiResponse:
         """Return an archive as a stream that the caller must close, or an error response. Raises Unavailable."""
@@ -53,15 +59,15 @@ class FileTransfers:
             """Yield b"" once the request succeeds, then the archive. An error response is appended to `errors`."""
             async with self._request(caller, "GET", name, {}) as response:
                 if response.status != HTTPStatus.OK:
-                    errors.append(await read_whole(response))
+                    errors.append(await read_response(response))
                     return
                 yield b""  # From here on, closing the generator ends the request.
-                async for part in response.content.iter_any():
-                    yield part
+                async for chunk in response.content.iter_any():
+                    yield chunk
 
-        parts = download()
-        await anext(parts, None)  # Runs until the response status is known.
-        return errors[0] if errors else ApiResponse(content_type=TAR_TYPE, stream=parts)
+        chunks = download()
+        await anext(chunks, None)  # Runs until the response status is known.
+        return errors[0] if errors else ApiResponse(content_type=TAR_TYPE, stream=chunks)
 
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         """Return the archive that a shim is sending as a stream, which the caller must close.
@@ -73,14 +79,14 @@ class FileTransfers:
 
         async def receive() -> AsyncGenerator[bytes, None]:
             """Yield b"" once the stream is connected, and then its data."""
-            async with self._running.hold(caller.user, 1), self._connect_to_stream(name) as reader:
+            async with self._slots.hold(caller.user, 1), self._connect_to_stream(name) as reader:
                 yield b""  # From here on, closing the generator ends the stream.
-                while part := await _next_data(reader):
-                    yield part
+                while chunk := await _read_frame(reader):
+                    yield chunk
 
-        parts = receive()
-        await anext(parts)  # Connect now, so that an error is raised before the response begins.
-        return ApiResponse(content_type=TAR_TYPE, stream=parts)
+        chunks = receive()
+        await anext(chunks)  # Connect now, so that an error is raised before the response begins.
+        return ApiResponse(content_type=TAR_TYPE, stream=chunks)
 
     @asynccontextmanager
     async def _connect_to_stream(self, stream: str) -> AsyncIterator[asyncio.StreamReader]:
@@ -88,10 +94,10 @@ class FileTransfers:
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket, limit=FRAME_BYTES_MAX)
         except OSError as error:
-            raise no_answer(error) from None
+            raise file_server_unavailable(error) from None
         try:
-            writer.write(request_head(stream, "client"))
-            if await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), STREAM_SILENCE_S) != SWITCHED:
+            writer.write(build_stream_request(stream, "client"))
+            if await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), STREAM_IDLE_TIMEOUT_S) != UPGRADE_RESPONSE:
                 raise WorkerUnreachable("the worker did not send the files", advice="see `taskd status`")
             yield reader
         except (OSError, EOFError):
@@ -107,21 +113,21 @@ class FileTransfers:
         headers = headers | sender_headers(sender_of(caller))
         try:
             async with (
-                self._running.hold(caller.user, 1),
+                self._slots.hold(caller.user, 1),
                 open_session(self._socket) as session,
-                session.request(method, url_of(name), headers=headers, **options) as response,
+                session.request(method, archive_url(name), headers=headers, **options) as response,
             ):
                 yield response
         except (aiohttp.ClientError, OSError) as error:
             if isinstance(error.__cause__, TaskdError):  # aiohttp wraps errors raised by the request body.
                 raise error.__cause__ from None
-            raise no_answer(error) from None
+            raise file_server_unavailable(error) from None
 
 
-async def _next_data(reader: asyncio.StreamReader) -> bytes:
+async def _read_frame(reader: asyncio.StreamReader) -> bytes:
     """Return the payload of the stream's next frame, or b"" at a clean EOF. Raises OSError, EOFError."""
-    async with asyncio.timeout(STREAM_SILENCE_S):
-        kind, size = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
+    async with asyncio.timeout(STREAM_IDLE_TIMEOUT_S):
+        kind, size = FRAME_HEADER.unpack(await reader.readexactly(FRAME_HEADER.size))
         if kind == FrameKind.EOF:
             return b""
         if kind != FrameKind.DATA or not 0 < size <= FRAME_BYTES_MAX:
@@ -134,27 +140,27 @@ def open_session(socket: str) -> aiohttp.ClientSession:
     return aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket), timeout=aiohttp.ClientTimeout())
 
 
-async def ask(
+async def request_file_server(
     session: aiohttp.ClientSession, method: str, name: str, body: bytes | None = None, /, **headers: str
 ) -> ApiResponse:
     """Send a request to the file server and read its small response. Failures are returned as error responses."""
     try:
-        async with session.request(method, url_of(name), data=body, headers=headers) as response:
-            return await read_whole(response)
+        async with session.request(method, archive_url(name), data=body, headers=headers) as response:
+            return await read_response(response)
     except (aiohttp.ClientError, OSError) as error:
-        return error_response(no_answer(error))
+        return error_response(file_server_unavailable(error))
 
 
-def url_of(name: str) -> str:
+def archive_url(name: str) -> str:
     """Return an archive's file server URL. The host is a placeholder, because requests use a Unix socket."""
     return f"http://files/v1/files/{quote(name, safe='')}"
 
 
-async def read_whole(response: aiohttp.ClientResponse) -> ApiResponse:
+async def read_response(response: aiohttp.ClientResponse) -> ApiResponse:
     """Read a small file server response into memory. Raises aiohttp.ClientError."""
     return ApiResponse(response.status, response.content_type, await response.read())
 
 
-def no_answer(error: Exception) -> Unavailable:
+def file_server_unavailable(error: Exception) -> Unavailable:
     """Build the error for a failed file server request."""
     return Unavailable(f"the file server on this machine is not responding: {error!r}")

@@ -7,7 +7,7 @@ from pathlib import Path
 from taskd.config.settings import Config
 from taskd.daemon.archive_access import ArchiveAccess
 from taskd.daemon.archive_deletion import ArchiveDeletion
-from taskd.daemon.file_process import FileProcessMonitor
+from taskd.daemon.file_server_monitor import FileServerMonitor
 from taskd.daemon.file_transfers import FileTransfers
 from taskd.protocol.messages import NodeInfo
 
@@ -17,7 +17,7 @@ class Files:
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo, gid: int | None) -> None:
         """`gid` is the group of files.sock. Raises ConfigError."""
-        self.process = FileProcessMonitor(directory, api_socket, config, node, gid)
+        self.process = FileServerMonitor(directory, api_socket, config, node, gid)
         self.access = ArchiveAccess(self.process)
         self.deletion = ArchiveDeletion(self.process, self.access)
         self.transfers = FileTransfers(self.process.socket)

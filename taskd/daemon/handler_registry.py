@@ -11,12 +11,12 @@ from taskd.core.tasks.spec import Backoff
 from taskd.errors import InvalidRequest
 from taskd.protocol.messages import HandlerInfo
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
-from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker
+from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, ParamsValidator
 
 SCHEMAS_MAX = 8  # Schemas checked per task type. Compiling 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000
 
-_checker = lru_cache(CHECKERS_MAX)(Checker)
+_checker = lru_cache(CHECKERS_MAX)(ParamsValidator)
 
 
 def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, ParamsCheck | None]:

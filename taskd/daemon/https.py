@@ -17,22 +17,28 @@ from pathlib import Path
 from typing import NamedTuple
 
 from taskd.api.server.app import ApiServer
-from taskd.api.server.https import TlsListener, fingerprint_of, own_certificate, server_context, validity_of
+from taskd.api.server.https import (
+    TlsListener,
+    certificate_fingerprint,
+    certificate_validity,
+    ensure_self_signed_certificate,
+    server_context,
+)
 from taskd.api.server.rate_limits import UserLimits
 from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.service import Service
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.logs import log
-from taskd.errors import AlreadyRunning, ConfigError, DiskHangs, TaskdError
-from taskd.transport.acceptor import listener
+from taskd.errors import AlreadyRunning, ConfigError, DiskUnresponsive, TaskdError
+from taskd.transport.acceptor import create_listener
 from taskd.transport.dialing import split_address
-from taskd.transport.refusal_log import RefusalLog
+from taskd.transport.rejection_log import RejectionLog
 from taskd.util.formats.problem import Problem
-from taskd.util.system.named_path import NamedPath
+from taskd.util.system.path_executor import PathExecutor
 
 RETRY_S = 2.0
 RENEW_BEFORE = timedelta(weeks=2)
-_TIME = "%Y-%m-%d at %H:%M UTC"
+_TIME_FORMAT = "%Y-%m-%d at %H:%M UTC"
 
 
 class _Certificate(NamedTuple):
@@ -42,28 +48,29 @@ class _Certificate(NamedTuple):
     valid_from: datetime
     expiry: datetime
 
-    def why_invalid(self, now: datetime) -> str:
+    def invalid_reason(self, now: datetime) -> str:
         """Return why the certificate is invalid at `now`, such as "expired on …", or "" if it is valid."""
         if now < self.valid_from:
-            return f"is not valid before {self.valid_from:{_TIME}}"
-        return f"expired on {self.expiry:{_TIME}}" if now > self.expiry else ""
+            return f"is not valid before {self.valid_from:{_TIME_FORMAT}}"
+        return f"expired on {self.expiry:{_TIME_FORMAT}}" if now > self.expiry else ""
 
 
-class Https:
+class HttpsServer:
     """A daemon's HTTPS listeners and certificate."""
 
     def __init__(self, service: Service, config: Config, user_limits: UserLimits) -> None:
         self._service = service
         self._api = config.api
         self._user_limits = user_limits
-        complaints = RefusalLog(log)
+        throttled_log = RejectionLog(log)
         self._authenticator = TokenAuthenticator(
-            tokens_path(config), lambda what: complaints.log_throttled(what, time.monotonic(), "warning", what)
+            tokens_path(config),
+            lambda message: throttled_log.log_throttled(message, time.monotonic(), "warning", message),
         )
         self._key_directory = key_path(config).parent
-        place = self._api.certificate or str(self._key_directory)
-        self._certificate_disk = NamedPath(place, "HTTPS is off")
-        self.reload_disk = NamedPath(place, "the old certificate stays in use")
+        location = self._api.certificate or str(self._key_directory)
+        self._certificate_disk = PathExecutor(location, "HTTPS is off")
+        self.reload_disk = PathExecutor(location, "the old certificate stays in use")
         self._server: ApiServer | None = None
         self._listeners: list[TlsListener] = []
         self._served_certificate: _Certificate | None = None
@@ -75,7 +82,7 @@ class Https:
         """Start serving. Return False if the port is in use or a disk hangs. Raises ConfigError."""
         try:
             certificate = await self._certificate_disk.run(self._load_certificate)
-        except (DiskHangs, OSError):
+        except (DiskUnresponsive, OSError):
             return False
         if self._is_closed:
             return False
@@ -88,27 +95,27 @@ class Https:
             return False
         self._server = ApiServer(self._service, self._authenticator, self._api.body_bytes_max, self._user_limits)
         self._served_certificate = certificate
-        self._listeners = [TlsListener(made, certificate.context, self._server.http) for made in sockets]
+        self._listeners = [TlsListener(sock, certificate.context, self._server.http) for sock in sockets]
         self._server.listeners += self._listeners
-        addresses = ",".join(each.address for each in self._listeners)
+        addresses = ",".join(tls_listener.address for tls_listener in self._listeners)
         log("info", "the API is listening", address=addresses, fingerprint=certificate.fingerprint)
         return True
 
     async def reload(self) -> None:
         """Reload the certificate files without closing existing connections.
 
-        Raises DiskHangs, OSError, and ConfigError, which includes a new certificate that is not currently valid.
+        Raises DiskUnresponsive, OSError, and ConfigError, which includes a new certificate that is not currently valid.
         """
         if self._served_certificate is None:
             return  # `retry_until_open` reads the files anyway.
         certificate = await self.reload_disk.run(self._load_certificate)
         if certificate.fingerprint != self._served_certificate.fingerprint:
-            if reason := certificate.why_invalid(datetime.now(UTC)):
+            if reason := certificate.invalid_reason(datetime.now(UTC)):
                 raise ConfigError(f"{certificate.path} {reason}")
             log("info", "certificate reloaded", fingerprint=certificate.fingerprint)
         self._served_certificate = certificate
-        for each in self._listeners:
-            each.context = certificate.context
+        for tls_listener in self._listeners:
+            tls_listener.context = certificate.context
 
     def _load_certificate(self) -> _Certificate:
         """Load the configured certificate, or else the self-signed one that taskd generates.
@@ -117,11 +124,13 @@ class Https:
         """
         certificate, key = Path(self._api.certificate), Path(self._api.certificate_key)
         if not self._api.certificate:
-            certificate, key = own_certificate(self._key_directory)
+            certificate, key = ensure_self_signed_certificate(self._key_directory)
         context = server_context(certificate, key)
-        return _Certificate(certificate, context, fingerprint_of(certificate), *validity_of(certificate))
+        return _Certificate(
+            certificate, context, certificate_fingerprint(certificate), *certificate_validity(certificate)
+        )
 
-    async def keep_trying(self) -> None:
+    async def retry_until_open(self) -> None:
         """Start serving as soon as the port is free.
 
         Also retries while the certificate is unusable, such as during a renewal, because raising would kill a daemon
@@ -157,17 +166,20 @@ class Https:
             or self._served_certificate.valid_from <= now < self._served_certificate.expiry - RENEW_BEFORE
         ):
             return []
-        reason = self._served_certificate.why_invalid(now) or f"expires on {self._served_certificate.expiry:{_TIME}}"
+        reason = (
+            self._served_certificate.invalid_reason(now)
+            or f"expires on {self._served_certificate.expiry:{_TIME_FORMAT}}"
+        )
         remedy = "renew" if self._api.certificate else "delete"  # taskd regenerates its self-signed certificate.
         advice = f"{remedy} {self._served_certificate.path}, then on that machine: taskd reload"
         if now < self._served_certificate.valid_from:
             advice = f"check the clock of that machine, or {advice}"
         return [Problem("https", f"the HTTPS certificate {reason}", advice, subject="expiry")]
 
-    def _log_once(self, level: str, what: str, error: TaskdError) -> None:
+    def _log_once(self, level: str, message: str, error: TaskdError) -> None:
         if error.message != self._logged_reason:
             self._logged_reason = error.message
-            log(level, what, reason=error.message)
+            log(level, message, reason=error.message)
 
     async def close(self) -> None:
         """Stop gracefully."""
@@ -179,10 +191,10 @@ class Https:
 def _listen(address: str) -> socket.socket:
     """Listen on HOST:PORT. Raises AlreadyRunning if the port is in use, and ConfigError for other failures."""
     try:
-        made = listener(*split_address(address))
+        sock = create_listener(*split_address(address))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise AlreadyRunning(f"another process is listening on {address}") from None
         raise ConfigError(f"[api] listen: cannot listen on {address}: {error.strerror or error}") from None
-    made.setblocking(False)
-    return made
+    sock.setblocking(False)
+    return sock

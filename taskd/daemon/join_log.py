@@ -16,18 +16,18 @@ REPEAT_S_MAX = 3600.0
 TRIED_MAX = 8  # Tried addresses listed per log line.
 
 
-async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
+async def log_leader_changes(shell: Shell, name_of: Callable[[int], str]) -> None:
     """Log each new leader that this node follows, other than itself. Runs until cancelled."""
-    known: int | None = None
+    last_leader: int | None = None
     while True:
         leader = shell.leader
-        if leader not in (None, known, shell.node.info.node_id):
+        if leader not in (None, last_leader, shell.node.info.node_id):
             log("info", "joined", leader=name_of(leader))
-        known = leader if leader is not None else known
+        last_leader = leader if leader is not None else last_leader
         await shell.subscriptions.wait_for_leader(REPEAT_S_MAX)
 
 
-async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
+async def warn_while_leaderless(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
     """Warn with exponential backoff while no scheduler is reachable, until canceled.
 
     `tried` lists where the settings make this node look for schedulers.
@@ -38,12 +38,12 @@ async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
         if shell.leader is not None or mesh.peers() or monotonic() - shell.leaderless_since < NO_LEADER_WARNING_S:
             wait_s = NO_LEADER_WARNING_S
             continue
-        places = dict.fromkeys([*tried, *mesh.address_book.where_met(monotonic()).values()])
-        fields = {"tried": ", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off"}
-        if found := mesh.dial_errors.sentences(monotonic()):
+        addresses = dict.fromkeys([*tried, *mesh.address_book.recent_addresses(monotonic()).values()])
+        fields = {"tried": ", ".join(list(addresses)[:TRIED_MAX]) or "nothing: mDNS is off"}
+        if found := mesh.dial_errors.messages(monotonic()):
             fields["found"] = "; ".join(found)
         text = "no scheduler reached: start one, or specify one with --join HOST if multicast is blocked"
-        if DialCause.NO_ANSWER in mesh.dial_errors.causes(monotonic()):
+        if DialCause.NO_RESPONSE in mesh.dial_errors.causes(monotonic()):
             text = "no scheduler reached: start the one that is not responding, or open its port in the firewall"
         log("warning", text, **fields)
         wait_s = min(wait_s * 4, REPEAT_S_MAX)

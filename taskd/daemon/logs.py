@@ -23,8 +23,8 @@ STALLED_S = 0.2  # How long to wait for the log's reader before dropping lines.
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 # Syslog priorities, which journald parses at the start of a line.
-_SYSLOG = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
-_KEY = re.compile(r"(taskd-(?:scheduler|worker)-key-v1:)[\w=-]+")
+_SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
+_CLUSTER_KEY = re.compile(r"(taskd-(?:scheduler|worker)-key-v1:)[\w=-]+")
 _BARE = re.compile(r"[^\s\"'=\\]+")
 
 _logger = logging.getLogger("taskd")
@@ -32,9 +32,9 @@ _logger = logging.getLogger("taskd")
 
 def log(level: str, event: str, /, **fields: object) -> None:
     """Log an event. `level` is debug, info, warning or error."""
-    number = _LEVELS[level]
-    if _logger.isEnabledFor(number):
-        _logger.log(number, event, extra={"fields": fields})
+    level_number = _LEVELS[level]
+    if _logger.isEnabledFor(level_number):
+        _logger.log(level_number, event, extra={"fields": fields})
 
 
 def log_bug(event: str, error: BaseException, /) -> None:
@@ -42,7 +42,7 @@ def log_bug(event: str, error: BaseException, /) -> None:
     _logger.error(event, exc_info=error)
 
 
-def set_up(
+def set_up_logging(
     level: str, format: str, environ: Mapping[str, str], stream: IO[str] | None = None
 ) -> logging.StreamHandler[IO[str]]:
     """Send all logs to stderr (or `stream`) in `format` (auto, text or json), and return the handler.
@@ -55,8 +55,8 @@ def set_up(
     if format == "json":
         handler.setFormatter(_JsonLines())
     else:
-        leaves_time_to_journal = format == "auto" and is_journal
-        handler.setFormatter(_TextLines(shows_time=not leaves_time_to_journal))
+        should_omit_time = format == "auto" and is_journal
+        handler.setFormatter(_TextLines(shows_time=not should_omit_time))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)  # Libraries: only warnings and errors.
@@ -93,7 +93,7 @@ class _Handler(logging.StreamHandler[IO[str]]):
         super().emit(record)
 
     def format(self, record: logging.LogRecord) -> str:
-        prefix = f"<{_SYSLOG.get(record.levelno, 6)}>" if self._is_journal else ""
+        prefix = f"<{_SYSLOG_PRIORITIES.get(record.levelno, 6)}>" if self._is_journal else ""
         return "\n".join(prefix + line for line in super().format(record).split("\n"))
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 # overrides logging.Handler
@@ -110,9 +110,9 @@ class _TextLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         parts = [record.levelname.lower(), escape(_event(record))]
         if self._shows_time:
-            moment = datetime.fromtimestamp(record.created).astimezone()
-            parts.insert(0, moment.isoformat(timespec="milliseconds"))
-        parts += [f"{name}={_quoted(_text(value))}" for name, value in _fields(record).items()]
+            timestamp = datetime.fromtimestamp(record.created).astimezone()
+            parts.insert(0, timestamp.isoformat(timespec="milliseconds"))
+        parts += [f"{name}={_quoted(_field_text(value))}" for name, value in _fields(record).items()]
         line = " ".join(parts)
         traceback = _traceback(record)
         return "\n".join([line, *("    " + escape(part) for part in traceback.splitlines())])
@@ -122,21 +122,21 @@ class _JsonLines(logging.Formatter):
     """One JSON object per line: time (UTC), level, event, and the fields."""
 
     def format(self, record: logging.LogRecord) -> str:
-        moment = datetime.fromtimestamp(record.created, UTC)
+        timestamp = datetime.fromtimestamp(record.created, UTC)
         line: dict[str, object] = {
-            "time": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "time": timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "event": _truncated(_event(record)),
         }
         for name, value in _fields(record).items():
-            line.setdefault(name, value if _is_json(value) else _text(value))
+            line.setdefault(name, value if _is_json_scalar(value) else _field_text(value))
         traceback = _traceback(record)
         if traceback:
             line["traceback"] = traceback
         return json.dumps(line)
 
 
-def _is_json(value: object) -> bool:
+def _is_json_scalar(value: object) -> bool:
     """Whether JSON can hold this value as a number, a boolean or null."""
     if isinstance(value, float):
         return math.isfinite(value)
@@ -159,7 +159,7 @@ def _quoted(text: str) -> str:
 
 def _event(record: logging.LogRecord) -> str:
     """Return the record's message, prefixed with the logger name if it comes from a library."""
-    message = _without_keys(record.getMessage())
+    message = _redact_keys(record.getMessage())
     return message if record.name == _logger.name else f"{record.name}: {message}"
 
 
@@ -168,23 +168,23 @@ def _fields(record: logging.LogRecord) -> dict[str, Any]:
     return fields
 
 
-def _text(value: object) -> str:
+def _field_text(value: object) -> str:
     """Format a field value. Short byte strings are IDs; longer ones are user data, so only their size is logged."""
     if isinstance(value, bytes):
         return value.hex() if len(value) <= 16 else f"({len(value)} bytes)"
     if isinstance(value, float):
         return f"{value:.6g}"
-    return _truncated(_without_keys(str(value)))
+    return _truncated(_redact_keys(str(value)))
 
 
 def _traceback(record: logging.LogRecord) -> str:
     if not record.exc_info or record.exc_info[0] is None:
         return ""
-    return _without_keys(logging.Formatter().formatException(record.exc_info))
+    return _redact_keys(logging.Formatter().formatException(record.exc_info))
 
 
-def _without_keys(text: str) -> str:
-    return _KEY.sub(r"\1…", text)
+def _redact_keys(text: str) -> str:
+    return _CLUSTER_KEY.sub(r"\1…", text)
 
 
 def _truncated(text: str) -> str:
@@ -193,12 +193,12 @@ def _truncated(text: str) -> str:
 
 def _is_writable(stream: IO[str], wait_s: float) -> bool:
     """Whether a typical line can be written without blocking."""
-    watched = select.poll()
+    poller = select.poll()
     try:
-        watched.register(stream, select.POLLOUT)
+        poller.register(stream, select.POLLOUT)
     except (OSError, ValueError):  # The stream is closed, or is not a file.
         return True
-    return bool(watched.poll(wait_s * 1000))
+    return bool(poller.poll(wait_s * 1000))
 
 
 def _is_journal(stream: IO[str], environ: Mapping[str, str]) -> bool:
@@ -208,7 +208,7 @@ def _is_journal(stream: IO[str], environ: Mapping[str, str]) -> bool:
     stderr is redirected.
     """
     try:
-        found = os.fstat(stream.fileno())
+        stat = os.fstat(stream.fileno())
     except (OSError, ValueError):
         return False
-    return environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+    return environ.get("JOURNAL_STREAM") == f"{stat.st_dev}:{stat.st_ino}"

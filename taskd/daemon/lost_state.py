@@ -29,7 +29,7 @@ LOST_STATE = "lost_state"  # problem kind
 MARKER_NAME = "first-commit.json"
 FIRST_COMMIT_POLL_S = 0.1  # A loss is detectable only after the marker is written.
 POLL_S = 1.0
-LOST = "the database was found empty or was replaced, so this scheduler has lost its tasks and schedules"
+LOST_MESSAGE = "the database was found empty or was replaced, so this scheduler has lost its tasks and schedules"
 
 
 class StateLossCheck:
@@ -41,7 +41,7 @@ class StateLossCheck:
     def __init__(self, directory: Path, outbox: Outbox) -> None:
         self._path = (directory / MARKER_NAME).absolute()
         self._outbox = outbox
-        self._expected = _read_marker(self._path)
+        self._expected_commit = _read_marker(self._path)
         self._advice = (
             "start a scheduler that has them, or restore a backup. "
             f"To continue without them, run on that machine: rm {shlex.quote(str(self._path))}"
@@ -50,7 +50,7 @@ class StateLossCheck:
         self._log_change()
 
     def problems(self) -> list[Problem]:
-        return [Problem(LOST_STATE, LOST, self._advice)] if self._is_lost() else []
+        return [Problem(LOST_STATE, LOST_MESSAGE, self._advice)] if self._is_lost() else []
 
     async def run(self) -> None:
         """Write the marker file once there is a commit, and log a loss or a recovery. Runs until cancelled.
@@ -58,38 +58,38 @@ class StateLossCheck:
         An administrator accepts a loss by removing the file.
         """
         while True:
-            await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected is None else POLL_S)
+            await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected_commit is None else POLL_S)
             self._log_change()
             if self._is_lost() and not await asyncio.to_thread(os.path.exists, self._path):
                 log("warning", "this scheduler is continuing without its lost tasks")
-                self._expected = None
+                self._expected_commit = None
                 self._was_lost = False
-            if self._expected is None:
+            if self._expected_commit is None:
                 self.write_marker()
 
     def write_marker(self) -> None:
         """Write the marker file, unless it exists or there is no commit yet. Blocks, but only once per directory."""
-        if self._expected is None and (commit_ids := self._outbox.version_vector.commit_ids()):
+        if self._expected_commit is None and (commit_ids := self._outbox.version_vector.commit_ids()):
             # Any commit that the database has will do, so take the first one of a known term.
-            self._expected = CommitId(commit_ids[0].term, 1)
+            self._expected_commit = CommitId(commit_ids[0].term, 1)
             try:
-                save_private(self._path, msgspec.json.encode(self._expected).decode(), force=True)
+                save_private(self._path, msgspec.json.encode(self._expected_commit).decode(), force=True)
             except ConfigError as error:
                 log("warning", "the next start would not notice a loss of the database", reason=error.message)
 
     def _log_change(self) -> None:
         is_lost = self._is_lost()
         if is_lost and not self._was_lost:
-            log("error", LOST, advice=self._advice)
+            log("error", LOST_MESSAGE, advice=self._advice)
         elif self._was_lost and not is_lost:
             log("info", "the database has its tasks again")
         self._was_lost = is_lost
 
     def _is_lost(self) -> bool:
-        return self._expected is not None and not self._outbox.version_vector.covers(self._expected)
+        return self._expected_commit is not None and not self._outbox.version_vector.covers(self._expected_commit)
 
 
-def expect_other_database(directory: Path) -> None:
+def clear_state_marker(directory: Path) -> None:
     """Remove the marker file, so that a deliberately replaced database is not reported as lost. Raises OSError."""
     (directory / MARKER_NAME).unlink(missing_ok=True)
 

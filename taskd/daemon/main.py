@@ -17,21 +17,21 @@ from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
-from taskd.config.settings import Config, changes, key_path
+from taskd.config.settings import Config, changed_keys, key_path
 from taskd.config.settings import load as load_config
 from taskd.core import events as ev
 from taskd.daemon import logs
-from taskd.daemon.console_log import greet
-from taskd.daemon.container_init import fork_below_init
+from taskd.daemon.console_log import use_console_format
+from taskd.daemon.container_init import fork_from_init
 from taskd.daemon.files import Files
-from taskd.daemon.https import Https
-from taskd.daemon.join_log import report_leader
+from taskd.daemon.https import HttpsServer
+from taskd.daemon.join_log import log_leader_changes
 from taskd.daemon.logs import log
-from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter
-from taskd.daemon.settings_check import INVALID, SettingsCheck, invalid_file_problem, settings_disk
+from taskd.daemon.sd_notify import HealthCheck, Notifier, StartupReporter, SystemdReporter
+from taskd.daemon.settings_check import INVALID_MESSAGE, SettingsCheck, invalid_file_problem, settings_disk
 from taskd.daemon.shell import Shell
 from taskd.daemon.startup import (
-    Parts,
+    Components,
     Resources,
     assemble,
     join_cluster,
@@ -42,49 +42,51 @@ from taskd.daemon.startup import (
     start_worker,
     wait_for_users,
 )
-from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
+from taskd.daemon.state_dir import StateDirectory, load_or_create_identity, reserve_socket
 from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
-from taskd.errors import ConfigError, DiskHangs, TaskdError
+from taskd.errors import ConfigError, DiskUnresponsive, TaskdError
 from taskd.protocol.messages import NodeInfo, Role, is_printable
 from taskd.schema.cluster import Reloaded
 from taskd.store.base import Store
-from taskd.store.cluster_name import StateOfOtherCluster
+from taskd.store.cluster_name import ClusterMismatchError
 from taskd.store.migrations import ObsoleteFormat
 from taskd.transport.keyring import Keys, load_keys
 from taskd.transport.mesh import Mesh
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.problem import Problem
 from taskd.util.system import event_loop, linux
-from taskd.util.system.named_path import NamedPath
-from taskd.util.system.thread_pool import started_thread_pool
+from taskd.util.system.path_executor import PathExecutor
+from taskd.util.system.thread_pool import prestarted_thread_pool
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2
 # The same exit code as for a usage error. Service managers are configured not to restart after it.
-WRONG_SETTINGS = 2
+EXIT_INVALID_SETTINGS = 2
 # Allocations between garbage collections (the default is 700). There is little cyclic garbage, and repeatedly scanning
 # all tasks took an eighth of the leader's time.
-GARBAGE_THRESHOLD = 50_000
+GC_THRESHOLD = 50_000
 
 
 def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, object]) -> int:
     """Run a daemon until it is stopped. Returns the exit code of the process."""
     if os.getpid() == 1:
-        fork_below_init()
+        fork_from_init()
     try:
         config = load_config(config_path, os.environ, overrides)
         check_host_name(socket.gethostname())
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
-        return WRONG_SETTINGS
+        return EXIT_INVALID_SETTINGS
     # The service manager's watchdog sends SIGABRT. The traceback shows what the daemon was doing.
     faulthandler.enable()
     try:
-        handler = logs.set_up(config.node.log_level, config.node.log_format, os.environ)
-        greet(handler, config.node.log_level, config.node.log_format, name_of(config), config.node.cluster)
+        handler = logs.set_up_logging(config.node.log_level, config.node.log_format, os.environ)
+        use_console_format(
+            handler, config.node.log_level, config.node.log_format, node_display_name(config), config.node.cluster
+        )
         gc.freeze()  # Imported modules are never freed.
-        gc.set_threshold(GARBAGE_THRESHOLD)
+        gc.set_threshold(GC_THRESHOLD)
         daemon = Daemon(roles, config, lambda: load_config(config_path, os.environ, overrides))
         try:
             return event_loop.run(daemon.run())
@@ -92,8 +94,8 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
             raise _first_taskd_error(group) or group from None
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
-        would_fail_again = isinstance(error, ObsoleteFormat | StateOfOtherCluster)
-        return WRONG_SETTINGS if would_fail_again else 1
+        would_fail_again = isinstance(error, ObsoleteFormat | ClusterMismatchError)
+        return EXIT_INVALID_SETTINGS if would_fail_again else 1
 
 
 def _first_taskd_error(group: BaseExceptionGroup[BaseException]) -> TaskdError | None:
@@ -113,33 +115,33 @@ class Daemon:
         self._key_path = key_path(config)
         self._reload_config = reload
         self._notifier = Notifier(os.environ)
-        self._startup = Startup(self._notifier)
+        self._startup = StartupReporter(self._notifier)
         self._is_founder = False  # this process created the cluster key
         self._is_restarting = False
         self._reload_problems: list[Problem] = []  # key and certificate problems, until the next reload
-        self._stop_wanted = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._was_signalled = False  # whether SIGTERM or SIGINT was received
-        self._hurry_wanted = asyncio.Event()
-        self._reload_wanted = asyncio.Event()
-        self._key_disk = NamedPath(str(self._key_path), "the cluster key cannot be read")
+        self._hurry_requested = asyncio.Event()
+        self._reload_requested = asyncio.Event()
+        self._key_disk = PathExecutor(str(self._key_path), "the cluster key cannot be read")
         self._settings_disk = settings_disk()
         self._settings_check = SettingsCheck(roles, config, reload)
-        self._https: Https | None = None
+        self._https: HttpsServer | None = None
 
     async def run(self) -> int:
         """Open everything, serve, and close everything. Returns the exit code."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_stop)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, self._on_stop)
         # SIGUSR2 announces a restart. If it arrives before this handler is set, it kills the process, and tasks still
         # keep running.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The CLI blocked it until now.
-        asyncio.get_running_loop().set_default_executor(started_thread_pool())
+        asyncio.get_running_loop().set_default_executor(prestarted_thread_pool())
         async with AsyncExitStack() as stack:
             config = self._config
-            state = StateDirectory.opened(config.node, self._roles)
+            state = StateDirectory.from_settings(config.node, self._roles)
             stack.callback(state.close)
             keys = await self._wait_for_keys()
             if keys is None:
@@ -148,43 +150,43 @@ class Daemon:
 
     def _on_stop(self) -> None:
         """Handle SIGTERM or SIGINT. The first stops the daemon gracefully; a second stops waiting for tasks."""
-        self._stop_wanted.set()
+        self._stop_requested.set()
         if self._was_signalled:
-            self._hurry_wanted.set()
+            self._hurry_requested.set()
         self._was_signalled = True
 
     def _on_restart(self) -> None:
         self._is_restarting = True
-        self._stop_wanted.set()
+        self._stop_requested.set()
 
     def _on_hangup(self, had_terminal: bool) -> None:
         """Reload the settings on SIGHUP, or stop if the signal means that our terminal was closed."""
         if had_terminal and not sys.stderr.isatty():
-            self._stop_wanted.set()
+            self._stop_requested.set()
         else:
-            self._reload_wanted.set()
+            self._reload_requested.set()
 
     async def _wait_for_keys(self) -> Keys | None:
         """Return the cluster keys, or None if stopped first. The first scheduler creates the key; workers wait
         for it.
         """
-        reported = ""
+        last_event = ""
         while True:
             try:
-                if keys := await self._key_disk.run(self._load_or_make_keys):
+                if keys := await self._key_disk.run(self._load_or_create_keys):
                     return keys
                 event, advice = "waiting for the cluster key", "import it with `taskd key import`"
-            except DiskHangs:
+            except DiskUnresponsive:
                 event, advice = "waiting for the disk of the cluster key", "check its disk, which is not responding"
-            if event != reported:
-                reported = event
+            if event != last_event:
+                last_event = event
                 log("warning", event, path=str(self._key_path), advice=advice)
-                self._startup.waits_for(f"the cluster key: {advice} ({self._key_path})")
+                self._startup.report_waiting(f"the cluster key: {advice} ({self._key_path})")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop_wanted.wait(), KEY_POLL_S)
+                await asyncio.wait_for(self._stop_requested.wait(), KEY_POLL_S)
                 return None
 
-    def _load_or_make_keys(self) -> Keys | None:
+    def _load_or_create_keys(self) -> Keys | None:
         """Load the cluster key. If there is none, a scheduler creates one, and a worker gets None.
 
         Runs in another thread. Raises ConfigError.
@@ -192,16 +194,16 @@ class Daemon:
         keys = self._load_keys()
         if keys is not None or "scheduler" not in self._roles:
             return keys
-        made = SchedulerKey.generate()
+        new_key = SchedulerKey.generate()
         try:
-            made.save(self._key_path)
+            new_key.save(self._key_path)
         except ConfigError:
             if keys := self._load_keys():  # Another scheduler created the key first, so use that key.
                 return keys
             raise
         self._is_founder = True
-        log("info", "a new cluster key was created", path=str(self._key_path), cluster=made.fingerprint)
-        return Keys(made)
+        log("info", "a new cluster key was created", path=str(self._key_path), cluster=new_key.fingerprint)
+        return Keys(new_key)
 
     def _load_keys(self) -> Keys | None:
         """Load the key file, or return None if there is none. Raises ConfigError."""
@@ -215,38 +217,38 @@ class Daemon:
         resources = await self._open_resources(stack, state, keys)
         if resources is None:
             return 0
-        parts = await assemble(resources, keys, is_founder=self._is_founder)
-        await join_cluster(parts)
-        start_background_work(parts)
-        self._https = await serve_api(parts)
-        linux.lock_code()  # Under memory pressure, the kernel evicts code before it kills a task (decision 0119).
-        reporter = self._report_started(parts)
-        parts.service.problems.add_checks(self._problems_of_reload, self._settings_check.problems)
-        parts.background.start(self._settings_check.run())
-        self._key_disk.on_recovered = self._reload_wanted.set
-        self._settings_disk.on_recovered = self._reload_wanted.set
+        components = await assemble(resources, keys, is_founder=self._is_founder)
+        await join_cluster(components)
+        start_background_work(components)
+        self._https = await serve_api(components)
+        linux.lock_code_pages()  # Under memory pressure, the kernel evicts code before it kills a task (decision 0119).
+        reporter = self._report_started(components)
+        components.service.problems.add_checks(self._current_reload_problems, self._settings_check.problems)
+        components.background.start(self._settings_check.run())
+        self._key_disk.on_recovered = self._reload_requested.set
+        self._settings_disk.on_recovered = self._reload_requested.set
         if self._https is not None:
-            self._https.reload_disk.on_recovered = self._reload_wanted.set
-        parts.service.reload = partial(self._reload_for_client, parts, reporter)
-        parts.background.start(self._reload_when_wanted(parts, reporter))
-        parts.background.start(self._hurry_when_wanted(parts.shell))
-        return await self._until_stopped(parts, reporter)
+            self._https.reload_disk.on_recovered = self._reload_requested.set
+        components.service.reload = partial(self._reload_for_client, components, reporter)
+        components.background.start(self._reload_on_request(components, reporter))
+        components.background.start(self._hurry_on_request(components.shell))
+        return await self._run_until_stopped(components, reporter)
 
     async def _open_resources(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> Resources | None:
         """Open the database, the file store and the runners. Returns None if the daemon is stopped meanwhile."""
         config = self._config
         roles = self._roles
-        name = name_of(config)
-        users = await wait_for_users(config, self._stop_wanted, self._startup)
+        name = node_display_name(config)
+        users = await wait_for_users(config, self._stop_requested, self._startup)
         if users is None:
             return None
-        identity = identify(state, config.node.id, time.time())
-        api_socket = choose_socket(config.node, roles)
+        identity = load_or_create_identity(state, config.node.id, time.time())
+        api_socket = reserve_socket(config.node, roles)
         stack.callback(api_socket.close)
         store: Store | None = None
         loaded: ev.Loaded | None = None
         if "scheduler" in roles:
-            opened = await open_store(stack, state, self._stop_wanted, config, identity, startup=self._startup)
+            opened = await open_store(stack, state, self._stop_requested, config, identity, startup=self._startup)
             if opened is None:
                 return None
             store, loaded = opened
@@ -256,12 +258,12 @@ class Daemon:
         socket_gid = await users.group_id(config.api.socket_group)
         files = Files(state.main / "files", api_socket.path, config, info, socket_gid)
         stack.callback(files.process.close)
-        work: WorkerRunners | None = None
+        runners: WorkerRunners | None = None
         if "worker" in roles:
-            work = await start_worker(
+            runners = await start_worker(
                 stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name, users=users
             )
-            await work.check_settings()
+            await runners.check_settings()
         return Resources(
             stack=stack,
             config=config,
@@ -272,16 +274,16 @@ class Daemon:
             files=files,
             store=store,
             loaded=loaded,
-            work=work,
+            runners=runners,
         )
 
-    def _report_started(self, parts: Parts) -> SystemdReporter:
+    def _report_started(self, components: Components) -> SystemdReporter:
         """Report to the log and to the service manager that the daemon is ready."""
         config = self._config
-        shell = parts.shell
-        info = parts.resources.info
-        path = parts.resources.socket
-        parts.background.start(report_leader(shell, parts.service.api.cluster.node_name))
+        shell = components.shell
+        info = components.resources.info
+        path = components.resources.socket
+        components.background.start(log_leader_changes(shell, components.service.api.cluster.node_name))
         log(
             "info",
             "started",
@@ -291,34 +293,34 @@ class Daemon:
             socket=path,
             version=VERSION,
         )
-        health_check = HealthCheck(path, parts.mesh.silence_s, config.network.peer_timeout_s)
-        reporter = SystemdReporter(self._notifier, parts.service, health_check, shell.node.worker)
-        self._startup.end()
-        parts.background.start(reporter.run())
+        health_check = HealthCheck(path, components.mesh.max_silence_s, config.network.peer_timeout_s)
+        reporter = SystemdReporter(self._notifier, components.service, health_check, shell.node.worker)
+        self._startup.finish()
+        components.background.start(reporter.run())
         return reporter
 
     # -- Running -------------------------------------------------------------------------------------------------------
 
-    async def _until_stopped(self, parts: Parts, reporter: SystemdReporter) -> int:
+    async def _run_until_stopped(self, components: Components, reporter: SystemdReporter) -> int:
         """Wait until the node exits or the daemon is stopped, then shut down gracefully. Return the exit code."""
-        shell = parts.shell
-        work = parts.resources.work
-        shell.exited.add_done_callback(lambda _: self._stop_wanted.set())
-        await self._stop_wanted.wait()
+        shell = components.shell
+        runners = components.resources.runners
+        shell.exited.add_done_callback(lambda _: self._stop_requested.set())
+        await self._stop_requested.wait()
         if not shell.exited.done():
             grace_s = self._config.worker.stop_grace_s
             is_restarting = self._is_restarting
             worker = shell.node.worker
-            longest_s = grace_s if is_restarting or worker is None else worker.longest_stop_grace_s(grace_s)
+            longest_grace_s = grace_s if is_restarting or worker is None else worker.longest_stop_grace_s(grace_s)
             if not is_restarting:
-                parts.mesh.leave_for_good()
-                if work is not None:
-                    work.runner.end_tasks()
+                components.mesh.mark_permanent_stop()
+                if runners is not None:
+                    runners.runner.kill_tasks_on_close()
             log("info", "restarting: commands continue" if is_restarting else "stopping")
             shell.stop(grace_s, keeps_tasks=is_restarting)
-            if work is not None:
-                work.stop_starting()
-            if not await wait_until_stopped(shell, work, reporter, grace_s, longest_s):
+            if runners is not None:
+                runners.stop_starting()
+            if not await wait_until_stopped(shell, runners, reporter, grace_s, longest_grace_s):
                 log("error", "some tasks did not stop in time")
                 return 1
         shell.subscriptions.close()  # Waiting clients get a response before the socket closes.
@@ -326,50 +328,50 @@ class Daemon:
         log("error" if status else "info", "stopped", reason=reason)
         return status
 
-    async def _hurry_when_wanted(self, shell: Shell) -> None:
+    async def _hurry_on_request(self, shell: Shell) -> None:
         """On a second Ctrl-C or SIGTERM, stop waiting for running tasks and their files."""
-        await self._hurry_wanted.wait()
-        shell.post_event(ev.StopHurried("its worker was told a second time to stop"))
+        await self._hurry_requested.wait()
+        shell.post_event(ev.StopForced("its worker was told a second time to stop"))
 
-    async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
+    async def _reload_on_request(self, components: Components, reporter: SystemdReporter) -> None:
         """Reload on each SIGHUP, until canceled."""
         while True:
-            await self._reload_wanted.wait()
-            self._reload_wanted.clear()
-            parts.background.start(self._reload(parts, reporter))
+            await self._reload_requested.wait()
+            self._reload_requested.clear()
+            components.background.start(self._reload(components, reporter))
 
-    async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> Reloaded:
+    async def _reload_for_client(self, components: Components, reporter: SystemdReporter) -> Reloaded:
         """Reload for `taskd reload`, and return the errors and the settings that need a restart.
 
         The reload continues if the client disconnects.
         """
-        await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
-        problems = self._problems_of_reload() + self._settings_check.errors()
+        await asyncio.shield(components.background.start(self._reload(components, reporter)))
+        problems = self._current_reload_problems() + self._settings_check.errors()
         if self._https is not None:
             problems += self._https.reload_disk.problems()
-        if parts.resources.work is not None:
-            problems += parts.resources.work.handler_problems()
+        if components.resources.runners is not None:
+            problems += components.resources.runners.handler_problems()
         errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in problems]
         return Reloaded(errors, self._settings_check.needs_restart)
 
-    def _problems_of_reload(self) -> list[Problem]:
+    def _current_reload_problems(self) -> list[Problem]:
         return [*self._reload_problems, *self._key_disk.problems(), *self._settings_disk.problems()]
 
-    async def _reload(self, parts: Parts, reporter: SystemdReporter) -> None:
+    async def _reload(self, components: Components, reporter: SystemdReporter) -> None:
         """Reload the keys, certificate, settings and handlers. If a disk hangs, reload again once it recovers."""
         reporter.reloading()
-        parts.audit.close()  # For log rotation: the next line opens the file again.
-        found = await asyncio.gather(
-            self._reload_keys(parts.mesh), self._reload_certificate(), self._reload_settings(parts)
+        components.audit.close()  # For log rotation: the next line opens the file again.
+        results = await asyncio.gather(
+            self._reload_keys(components.mesh), self._reload_certificate(), self._reload_settings(components)
         )
-        self._reload_problems = [problem for problem in found if problem is not None]
-        parts.resources.files.process.reload()
-        if (work := parts.resources.work) is not None:
-            work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
-            await work.check_settings()
-            work.report_offer()
+        self._reload_problems = [problem for problem in results if problem is not None]
+        components.resources.files.process.reload()
+        if (runners := components.resources.runners) is not None:
+            runners.holds_scheduler_key = isinstance(components.mesh.ring.keys.current, SchedulerKey)
+            await runners.check_settings()
+            runners.report_offer()
             if not self._settings_disk.problems():  # Importing the handlers would probably hang too.
-                await work.reload_handlers()
+                await runners.reload_handlers()
         reporter.reloaded()
 
     async def _reload_certificate(self) -> Problem | None:
@@ -377,38 +379,38 @@ class Daemon:
         try:
             if self._https is not None:
                 await self._https.reload()
-        except DiskHangs:
+        except DiskUnresponsive:
             return None
         except (ConfigError, OSError) as error:
-            return _reload_failed("the new certificate cannot be used; the old one stays in use", error)
+            return _report_reload_failure("the new certificate cannot be used; the old one stays in use", error)
         return None
 
-    async def _reload_settings(self, parts: Parts) -> None:
+    async def _reload_settings(self, components: Components) -> None:
         try:
             config = await self._settings_disk.run(self._reload_config)
-        except DiskHangs:
+        except DiskUnresponsive:
             return
         except (TaskdError, OSError) as error:
-            log("error", INVALID, reason=str(error))
-            self._settings_check.reload_failed(error)
+            log("error", INVALID_MESSAGE, reason=str(error))
+            self._settings_check.on_reload_failed(error)
             return
-        self._apply_settings(parts, config)
+        self._apply_settings(components, config)
 
-    def _apply_settings(self, parts: Parts, config: Config) -> None:
+    def _apply_settings(self, components: Components, config: Config) -> None:
         """Apply the settings that can change while the daemon runs, and log those that need a restart."""
-        reloaded, _ = changes(self._config, config)
-        self._settings_check.reloaded(config)
-        waiting = self._settings_check.needs_restart
+        reloaded, _ = changed_keys(self._config, config)
+        self._settings_check.on_reloaded(config)
+        needs_restart = self._settings_check.needs_restart
         logs.set_level(config.node.log_level)
-        parts.resources.files.process.config = config
-        parts.service.api.restricted_users = config.api.restricted_users
-        if parts.shell.node.scheduler is not None:
-            parts.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
-        if (work := parts.resources.work) is not None:
-            work.change(config.worker, config.api.restricted_users)
-            work.supervisor.limit_data(parts.resources.files.access.store.bytes_max)
-            work.report_offer()
-        log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
+        components.resources.files.process.config = config
+        components.service.api.restricted_users = config.api.restricted_users
+        if components.shell.node.scheduler is not None:
+            components.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
+        if (runners := components.resources.runners) is not None:
+            runners.apply_settings(config.worker, config.api.restricted_users)
+            runners.supervisor.set_data_limit(components.resources.files.access.store.bytes_max)
+            runners.report_offer()
+        log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(needs_restart))
 
     async def _reload_keys(self, mesh: Mesh) -> Problem | None:
         """Read the key file again and switch to its keys. Returns the problem if they cannot be used.
@@ -419,18 +421,18 @@ class Daemon:
             keys = await self._key_disk.run(self._load_keys)
             if keys is None:
                 raise ConfigError(f"there is no key in {self._key_path} any more")
-            is_new = mesh.rotation.change(keys)
-        except DiskHangs:
+            is_new = mesh.rotation.update_keys(keys)
+        except DiskUnresponsive:
             return None
         except (ConfigError, OSError) as error:
-            return _reload_failed("the new cluster key cannot be used; the old one stays in use", error)
+            return _report_reload_failure("the new cluster key cannot be used; the old one stays in use", error)
         if is_new:
             accepted = ",".join(mesh.ring.fingerprints)
             log("info", "cluster key reloaded", cluster=keys.current.fingerprint, accepted=accepted)
         return None
 
 
-def _reload_failed(text: str, error: Exception) -> Problem:
+def _report_reload_failure(text: str, error: Exception) -> Problem:
     """Log that a file could not be reloaded, and return the problem.
 
     It stays listed until the next reload, because the daemon would not start again with this file.
@@ -448,6 +450,6 @@ def check_host_name(name: str) -> None:
         )
 
 
-def name_of(config: Config) -> str:
+def node_display_name(config: Config) -> str:
     """Return the configured node name, or else the host name."""
     return config.node.name or socket.gethostname()

@@ -15,7 +15,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.util.formats.problem import Problem
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 CHECK_S = 1.0
 # A leader waits this many checks before trusting a standby, which may have lost its database at the same time.
@@ -27,38 +27,38 @@ ADVICE = (
 )
 
 
-class RemovalCheck:
+class DatabaseRemovalCheck:
     """Stops the daemon as soon as another scheduler has its tasks. Until then, the shell rejects all changes."""
 
     def __init__(self, store: SQLiteStore, shell: Shell) -> None:
         self._store = store
         self._shell = shell
-        self._text = f"the database {store.path} was removed or replaced"
+        self._message = f"the database {store.path} was removed or replaced"
 
     def problems(self) -> list[Problem]:
         if not self._shell.is_store_removed:
             return []
-        if self._has_other_copy(LEADER_CHECKS):
-            return [Problem("database", self._text, "start this scheduler again after it exits", subject="removed")]
-        return [Problem("database", f"{self._text}, so nothing can be changed", ADVICE, subject="removed")]
+        if self._has_replica(LEADER_CHECKS):
+            return [Problem("database", self._message, "start this scheduler again after it exits", subject="removed")]
+        return [Problem("database", f"{self._message}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:
         """Check every second that the database exists. If not, stop the daemon once another replica exists."""
         shell = self._shell
-        checks = 0  # consecutive checks that found no database
+        failed_checks = 0  # consecutive checks that found no database
         while True:
             await asyncio.sleep(CHECK_S)
             try:
-                shell.is_store_removed = await asyncio.wrap_future(in_own_thread(self._store.is_removed))
+                shell.is_store_removed = await asyncio.wrap_future(run_in_new_thread(self._store.is_removed))
             except OSError:
                 continue  # Out of threads, or a disk error, which commits will report.
-            checks = checks + 1 if shell.is_store_removed else 0
-            if checks == 1:
-                log("error", self._text)
-            if checks and self._has_other_copy(checks):
-                shell.store_lost(f"{self._text}. Start this scheduler again: it copies the tasks from the leader")
+            failed_checks = failed_checks + 1 if shell.is_store_removed else 0
+            if failed_checks == 1:
+                log("error", self._message)
+            if failed_checks and self._has_replica(failed_checks):
+                shell.store_lost(f"{self._message}. Start this scheduler again: it copies the tasks from the leader")
 
-    def _has_other_copy(self, checks: int) -> bool:
+    def _has_replica(self, failed_checks: int) -> bool:
         """Whether another scheduler has all tasks, after `failed_checks` consecutive checks found no database.
 
         A leader waits for LEADER_CHECKS, because its standby may have lost its database at the same time.
@@ -66,5 +66,5 @@ class RemovalCheck:
         shell = self._shell
         assert shell.node.scheduler is not None
         if shell.leads:
-            return checks >= LEADER_CHECKS and shell.node.scheduler.durability == "replicated"
+            return failed_checks >= LEADER_CHECKS and shell.node.scheduler.durability == "replicated"
         return shell.node.scheduler.is_in_sync  # Until then, the leader may be missing our commits.

@@ -15,46 +15,48 @@ from taskd.api.server.tokens import TokenFile
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.tasks.schedule import Access
-from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.calls import PeerCalls
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError, Forbidden, TaskdError
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 ACCESS_PATH = "/internal/access"
-ANSWER_S_MAX = 2.0  # A run is delayed this long if the user's node or its user database hangs.
+RESPONSE_S_MAX = 2.0  # A run is delayed this long if the user's node or its user database hangs.
 GONE = 410
 
 
 class AccessCheck:
     """Both sides of the check: `is_access_revoked` on the leader, and `handle_request` on the user's node."""
 
-    def __init__(self, shell: Shell, calls: Calls, tokens: Path, may_connect: Callable[[str], bool]) -> None:
-        """`may_connect` returns whether a user of this machine may use the socket."""
+    def __init__(self, shell: Shell, calls: PeerCalls, tokens: Path, can_connect: Callable[[str], bool]) -> None:
+        """`can_connect` returns whether a user of this machine may use the socket."""
         self._shell = shell
         self._calls = calls
         self._tokens = TokenFile(tokens)
-        self._may_connect = may_connect
+        self._can_connect = can_connect
         self._lookups = asyncio.Semaphore(2)  # A hung user database or disk must not exhaust threads.
 
     async def is_access_revoked(self, access: Access) -> bool:
         """Query the node where a schedule was created for whether its user or token lost access. False on failure."""
         request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
-        is_own = access.node_id == self._shell.node.info.node_id
+        is_local = access.node_id == self._shell.node.info.node_id
         try:
-            async with asyncio.timeout(ANSWER_S_MAX):
-                response = await (self.answer(request) if is_own else self._calls.ask(access.node_id, request))
+            async with asyncio.timeout(RESPONSE_S_MAX):
+                response = await (
+                    self.handle_request(request) if is_local else self._calls.send(access.node_id, request)
+                )
         except (TaskdError, TimeoutError):
             return False
         if response.stream is not None:
             await close_stream(response.stream)
         return response.status == GONE
 
-    async def answer(self, request: ApiRequest) -> ApiResponse:
+    async def handle_request(self, request: ApiRequest) -> ApiResponse:
         """Respond with status GONE if this node would reject the caller. Raises Forbidden."""
         if request.origin != "scheduler":
             raise Forbidden("only schedulers may query a node's users")
         await self._lookups.acquire()
-        lookup = asyncio.wrap_future(in_own_thread(partial(self._is_accepted, request.caller)))
+        lookup = asyncio.wrap_future(run_in_new_thread(partial(self._is_accepted, request.caller)))
         lookup.add_done_callback(lambda _: self._lookups.release())
         return ApiResponse(200 if await asyncio.shield(lookup) else GONE)
 
@@ -62,7 +64,7 @@ class AccessCheck:
         """Whether this node still accepts the caller's token or, without a token, the local user. May block."""
         try:
             if not caller.token:
-                return self._may_connect(caller.user)
+                return self._can_connect(caller.user)
             now_utc = self._shell.utc()
             return any(token.id == caller.token and not token.has_expired(now_utc) for token in self._tokens.load())
         except (ConfigError, OSError):

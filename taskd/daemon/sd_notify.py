@@ -23,32 +23,32 @@ from taskd.worker.state.worker import Worker
 STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2
 # Check interval while the daemon is unhealthy. Shorter than the watchdog's, because most problems are transient.
-UNWELL_POLL_S = 1.0
+UNHEALTHY_POLL_S = 1.0
 # A peer silent for this many times `peer_timeout_s` means that the daemon is stuck: otherwise it would have closed the
 # connection.
 SILENCE_FACTOR = 3.0
-ANSWER_S_MAX = 10.0
+RESPONSE_S_MAX = 10.0
 
 SEND_TIMEOUT_S = 1.0  # The service manager normally reads immediately, and must never delay the daemon.
 STATUS_CHARS_MAX = 200
 
-_REQUEST = b"GET /healthz HTTP/1.1\r\nHost: taskd\r\nConnection: close\r\n\r\n"
+_HEALTH_REQUEST = b"GET /healthz HTTP/1.1\r\nHost: taskd\r\nConnection: close\r\n\r\n"
 
 
-class Startup:
+class StartupReporter:
     """Reports on a daemon that is waiting, possibly for days, before it can open its socket."""
 
     def __init__(self, notifier: Notifier) -> None:
         self._notifier = notifier
         self._timer: asyncio.TimerHandle | None = None
 
-    def waits_for(self, what: str) -> None:
+    def report_waiting(self, subject: str) -> None:
         """Report ready with the status "waiting for …", and ping the watchdog until `finish` is called."""
-        self._notifier.ready(f"waiting for {what}")
+        self._notifier.ready(f"waiting for {subject}")
         if self._timer is None:
             self._ping_watchdog()
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Stop the watchdog pings, because SystemdReporter takes over."""
         if self._timer is not None:
             self._timer.cancel()
@@ -70,38 +70,36 @@ class SystemdReporter:
         self._health_check = health_check
         self._worker = worker
         self._status = ""
-        self._trouble = ""
+        self._unhealthy_reason = ""
 
     async def run(self) -> None:
         """Report until canceled. Returns immediately if there is no service manager."""
-        if not self._notifier.is_heard:
+        if not self._notifier.is_enabled:
             return
         self._notifier.ready(self._refresh_status())
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_status())
+            group.create_task(self._report_status_periodically())
             if self._notifier.watchdog_s is not None:
                 group.create_task(self._ping_watchdog(self._notifier.watchdog_s))
 
-    async def _keep_status(self) -> None:
+    async def _report_status_periodically(self) -> None:
         while True:
             await asyncio.sleep(STATUS_S if self._service.ready().ready else LEADERLESS_STATUS_S)
             self._report_status()
 
-    async def _ping_watchdog(self, every_s: float) -> None:
+    async def _ping_watchdog(self, interval_s: float) -> None:
         """Ping the watchdog whenever the health check passes, so that systemd restarts a daemon that stays stuck."""
         while True:
-            trouble = await self._health_check.why_unhealthy()
-            if not trouble:
+            reason = await self._health_check.unhealthy_reason()
+            if not reason:
                 self._notifier.watchdog()
-            if trouble != self._trouble:
-                if trouble:
-                    log(
-                        "error", "this daemon is not responding; it will be restarted if this continues", reason=trouble
-                    )
+            if reason != self._unhealthy_reason:
+                if reason:
+                    log("error", "this daemon is not responding; it will be restarted if this continues", reason=reason)
                 else:
                     log("info", "this daemon is responding again")
-                self._trouble = trouble
-            await asyncio.sleep(min(every_s, UNWELL_POLL_S) if trouble else every_s)
+                self._unhealthy_reason = reason
+            await asyncio.sleep(min(interval_s, UNHEALTHY_POLL_S) if reason else interval_s)
 
     def reloading(self) -> None:
         """Report that a reload started. Must be followed by `reloaded`."""
@@ -114,13 +112,13 @@ class SystemdReporter:
     def stopping(self, within_s: float) -> None:
         """Report that the daemon is stopping, and ask the service manager to wait for `within_s`."""
         running = self._worker.running_count if self._worker is not None else 0
-        text = f"stopping: {_count(running)} to finish" if running else "stopping"
+        text = f"stopping: {_pluralize(running)} to finish" if running else "stopping"
         self._notifier.stopping(text, within_s)
 
     def _report_status(self) -> None:
         """Report the status if it has changed."""
-        before = self._status
-        if self._refresh_status() != before:
+        previous = self._status
+        if self._refresh_status() != previous:
             self._notifier.status(self._status)
 
     def _refresh_status(self) -> str:
@@ -134,9 +132,9 @@ def status_text(view: ClusterView, worker: Worker | None) -> str:
     parts = [f"{','.join(view.roles)}: {_leadership_text(view)}"]
     if view.by_leader:
         waiting = sum(view.tasks.values()) - view.running
-        parts.append(f"{_count(view.workers, 'worker')}, {_count(view.running)} running, {waiting} waiting")
+        parts.append(f"{_pluralize(view.workers, 'worker')}, {_pluralize(view.running)} running, {waiting} waiting")
     elif worker is not None:
-        parts.append(f"{_count(worker.running_count)} running here, {worker.waiting_count} waiting")
+        parts.append(f"{_pluralize(worker.running_count)} running here, {worker.waiting_count} waiting")
     if view.reason:
         parts.append(view.reason)
     return "; ".join(parts)
@@ -147,13 +145,13 @@ def _leadership_text(view: ClusterView) -> str:
         return "no leader"
     if view.by_leader:
         return "leads"
-    own = next((replica.replication for replica in view.replicas if replica.node_id == view.node_id), None)
-    copy = {"in_sync": ", in sync", "catching_up": ", catching up"}.get(own or "", "")
-    return f"follows {view.leader_name}{copy}"
+    replication = next((replica.replication for replica in view.replicas if replica.node_id == view.node_id), None)
+    suffix = {"in_sync": ", in sync", "catching_up": ", catching up"}.get(replication or "", "")
+    return f"follows {view.leader_name}{suffix}"
 
 
-def _count(count: int, what: str = "task") -> str:
-    return f"{count} {what}" if count == 1 else f"{count} {what}s"
+def _pluralize(count: int, noun: str = "task") -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 # -- Health check ------------------------------------------------------------------------------------------------------
@@ -167,25 +165,25 @@ class HealthCheck:
         self._silence_s = silence_s
         self._silence_s_max = SILENCE_FACTOR * peer_timeout_s
 
-    async def why_unhealthy(self) -> str:
+    async def unhealthy_reason(self) -> str:
         """Return a description of what is stuck, or "" if the daemon is healthy."""
         silence_s = self._silence_s()
         if silence_s > self._silence_s_max:
             return f"a connected peer was silent for {silence_s:.0f} s"
-        if not await self._is_answered():
+        if not await self._is_socket_responsive():
             return f"the daemon's own socket {self._socket} is not responding"
         return ""
 
-    async def _is_answered(self) -> bool:
+    async def _is_socket_responsive(self) -> bool:
         """Whether the daemon's API socket responds to a request in time.
 
         Any response will do, even a rejection, because it shows that the request was processed.
         """
         try:
-            async with asyncio.timeout(ANSWER_S_MAX):
+            async with asyncio.timeout(RESPONSE_S_MAX):
                 reader, writer = await asyncio.open_unix_connection(self._socket)
                 with contextlib.closing(writer):
-                    writer.write(_REQUEST)
+                    writer.write(_HEALTH_REQUEST)
                     return (await reader.read(1024)).startswith(b"HTTP/1.1 ")
         except BlockingIOError:
             return True  # Any user can fill the accept queue, which must not get the daemon killed.
@@ -200,17 +198,17 @@ class Notifier:
     """Sends sd_notify messages to the socket in NOTIFY_SOCKET, if it is set."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._address = _address(environ.get("NOTIFY_SOCKET", ""))
+        self._address = _parse_address(environ.get("NOTIFY_SOCKET", ""))
         self.watchdog_s = _watchdog_s(environ) if self._address else None
 
     @property
-    def is_heard(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether there is a service manager."""
         return self._address is not None
 
     def ready(self, status: str) -> bool:
         """Report that the daemon is ready."""
-        return self._send("READY=1", _status(status))
+        return self._send("READY=1", _status_field(status))
 
     def reloading(self) -> bool:
         """Report that the daemon is reloading its configuration. Call `ready` when done."""
@@ -219,12 +217,12 @@ class Notifier:
 
     def stopping(self, status: str, within_s: float | None = None) -> bool:
         """Report a graceful stop that may take `within_s`. None keeps the service manager's default timeout."""
-        more = [] if within_s is None else [f"EXTEND_TIMEOUT_USEC={round(within_s * 1e6)}"]
-        return self._send("STOPPING=1", *more, _status(status))
+        extra_lines = [] if within_s is None else [f"EXTEND_TIMEOUT_USEC={round(within_s * 1e6)}"]
+        return self._send("STOPPING=1", *extra_lines, _status_field(status))
 
     def status(self, status: str) -> bool:
         """Report a human-readable status."""
-        return self._send(_status(status))
+        return self._send(_status_field(status))
 
     def watchdog(self) -> bool:
         """Ping the watchdog. Must be called at least every `watchdog_s` seconds, unless that is None."""
@@ -242,7 +240,7 @@ class Notifier:
         return False
 
 
-def _address(name: str) -> str | None:
+def _parse_address(name: str) -> str | None:
     """Parse a socket address: a path, or an abstract name prefixed with @. Other kinds are unsupported."""
     if name.startswith("@"):
         return "\0" + name[1:]
@@ -259,7 +257,7 @@ def _watchdog_s(environ: Mapping[str, str]) -> float | None:
     return period_us / 2e6 if is_ours and period_us > 0 else None
 
 
-def _status(text: str) -> str:
+def _status_field(text: str) -> str:
     """Format the STATUS field on a single line, so that it cannot inject other sd_notify messages."""
     line = "".join(char if char.isprintable() else " " for char in text)
     return f"STATUS={line[:STATUS_CHARS_MAX]}"

@@ -16,8 +16,8 @@ from taskd.api.service import (
     ApiResponse,
     Caller,
     CleanedArchives,
-    CleanOrder,
-    OwnReads,
+    CleanRequest,
+    LocalReads,
     Service,
     StreamedBody,
 )
@@ -31,10 +31,10 @@ from taskd.daemon.audit import AuditLog
 from taskd.daemon.curves import CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.ids import IdSource
-from taskd.daemon.local_worker import ask_local_worker
+from taskd.daemon.local_worker import forward_to_local_worker
 from taskd.daemon.lost_state import LOST_STATE
-from taskd.daemon.relay.calls import Calls
-from taskd.daemon.relay.executors import ExecutorEnds
+from taskd.daemon.relay.calls import PeerCalls
+from taskd.daemon.relay.executors import ExecutorShutdown
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.schedule_owner_check import AccessCheck
 from taskd.daemon.shell import Shell, monotonic
@@ -69,7 +69,7 @@ class DaemonService:
     def __init__(
         self,
         shell: Shell,
-        calls: Calls,
+        calls: PeerCalls,
         files: Files,
         *,
         cluster: str,
@@ -80,27 +80,27 @@ class DaemonService:
         free_disk_min_bytes: int,
         audit_log: AuditLog,
         access: AccessCheck,
-        executor_ends: ExecutorEnds,
+        executor_shutdown: ExecutorShutdown,
         curves: CurveProcess,
         backups: Backups | None,
-        work: WorkerRunners | None,
+        runners: WorkerRunners | None,
     ) -> None:
         """`backups` is None without a SQLite database. `runners` is None if this node is not a worker."""
         peers = shell.mesh.peers
-        supervisor = work.supervisor if work is not None else None
+        supervisor = runners.supervisor if runners is not None else None
         self._shell = shell
         self._node = shell.node
         self._files = files
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
-        cluster_problems = ClusterProblems(shell, self._views, peers, files.process.copies_problems)
+        cluster_problems = ClusterProblems(shell, self._views, peers, files.process.replication_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.add_checks(self._views.problems)
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
-        self._runners = work
-        self.registrations = work.registrations if work is not None else None
+        self._runners = runners
+        self.registrations = runners.registrations if runners is not None else None
         self._socket = socket
-        self.reload: Callable[[], Awaitable[Reloaded]] = _refuse_reload  # replaced once the daemon has started
+        self.reload: Callable[[], Awaitable[Reloaded]] = _reject_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
         self._audit_log = audit_log
@@ -108,7 +108,14 @@ class DaemonService:
         self._ids = IdSource()
         time_slicer = TimeSlicer()
         tasks = DaemonTasks(
-            shell, calls, files, self._views, time_slicer, executor_ends=executor_ends, curves=curves, work=work
+            shell,
+            calls,
+            files,
+            self._views,
+            time_slicer,
+            executor_shutdown=executor_shutdown,
+            curves=curves,
+            runners=runners,
         )
         self.api = Service(self, self._views, tasks, time_slicer, reads_own, restricted_users=restricted_users)
         self.problems.add_checks(self.api.failures.problems)
@@ -133,23 +140,23 @@ class DaemonService:
         return self._node.info.node_id
 
     async def relay(self, request: ApiRequest) -> ApiResponse:
-        return await self._relay.ask(request)
+        return await self._relay.forward(request)
 
-    async def own_reads(self) -> OwnReads:
+    async def local_reads(self) -> LocalReads:
         """Return which reads this node may serve from its local database instead of relaying them to the leader.
 
         If the leader was just lost, wait briefly for the next one, because the local replica may be incomplete.
         """
         shell = self._shell
         if shell.store is None:
-            return OwnReads.NOTHING
+            return LocalReads.NOTHING
         if shell.leader is None:
-            left_s = shell.leaderless_since + READ_WAIT_S - monotonic()
-            if left_s > 0:
-                await shell.subscriptions.wait_for_leader(left_s)
+            remaining_s = shell.leaderless_since + READ_WAIT_S - monotonic()
+            if remaining_s > 0:
+                await shell.subscriptions.wait_for_leader(remaining_s)
         if shell.leader is None or self.leads:
-            return OwnReads.ALL
-        return OwnReads.SETTLED if self._scheduler.is_in_sync else OwnReads.NOTHING
+            return LocalReads.ALL
+        return LocalReads.SETTLED if self._scheduler.is_in_sync else LocalReads.NOTHING
 
     def now_utc(self) -> float:
         return self._shell.utc()
@@ -173,10 +180,10 @@ class DaemonService:
         return await self._access.is_access_revoked(access)
 
     def status(self) -> ClusterView:
-        visibility = "own" if self.api.reads_own else "all"
+        visibility = "own" if self.api.reads_only_own_tasks else "all"
         # Whose tasks users may read. Only a scheduler's setting counts.
-        read = () if self._node.scheduler is None else (visibility,)
-        view = replace(self._views.cluster(), read=read, moved_ports=self.moved_ports())
+        visibilities = () if self._node.scheduler is None else (visibility,)
+        view = replace(self._views.cluster(), read=visibilities, moved_ports=self.moved_ports())
         return view.with_problems(self.problems.current())
 
     def moved_ports(self) -> tuple[MovedPort, ...]:
@@ -186,13 +193,15 @@ class DaemonService:
         is reported separately.
         """
         listeners = (self._shell.mesh, self._files.process)
-        return tuple(MovedPort(self._node.info.name, it.taken_port, it.port) for it in listeners if it.taken_port)
+        return tuple(
+            MovedPort(self._node.info.name, it.conflicting_port, it.port) for it in listeners if it.conflicting_port
+        )
 
     def ready(self) -> Ready:
         return self._views.ready()
 
     def metrics(self) -> bytes:
-        return self._metrics.text()
+        return self._metrics.render()
 
     def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Stream summaries of the cluster as JSON, for `GET /v1/live`."""
@@ -206,22 +215,22 @@ class DaemonService:
                 "this daemon is a worker and has nothing to back up. "
                 "Start this machine's scheduler if it has one, or make the backup where a scheduler runs"
             )
-        if (lost := self.problems.own_problem(LOST_STATE)) is not None:
+        if (lost := self.problems.local_problem(LOST_STATE)) is not None:
             raise Conflict(
                 f"refusing to make a backup, because it could replace a good one: {lost.text}. First {lost.advice}"
             )
-        return self._backups.parts()
+        return self._backups.stream()
 
-    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
+    async def set_pause(self, user: str, pause_request: PauseRequest | None, /) -> OwnWorker:
         if self._runners is None:
             raise Conflict(
                 "this daemon runs no tasks, so there is nothing to pause. Run `taskd pause` on the machine of a "
                 "worker, or `taskd node drain NAME` here"
             )
-        return await self._runners.availability.set_pause(self._shell, self._runners.offer, user, wanted)
+        return await self._runners.availability.set_pause(self._shell, self._runners.offer, user, pause_request)
 
-    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
-        return await ask_local_worker(self._socket, request, wait_s)
+    async def forward_to_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+        return await forward_to_local_worker(self._socket, request, wait_s)
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody, /) -> ApiResponse:
         return await self._files.transfers.put(caller, name, upload)
@@ -237,17 +246,17 @@ class DaemonService:
         """The component that deletes archives from the file store. Schedulers only."""
         return ArchiveRetention(self._files, self._store, self._scheduler.metadata)
 
-    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
         return await self.archive_retention.clean(order)
 
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
-        return await self._files.deletion.absent(names) if names else {}
+        return await self._files.deletion.find_absent(names) if names else {}
 
     @asynccontextmanager
-    async def keeping_archives(self, names: set[str], /) -> AsyncIterator[AbsentArchives]:
+    async def protecting_archives(self, names: set[str], /) -> AsyncIterator[AbsentArchives]:
         """Protect these archives while the block submits tasks that need them. Yields those that are missing."""
         with self._files.deletion.pins.pin(names):
-            yield await self._files.deletion.absent(names, keeps=True) if names else {}
+            yield await self._files.deletion.find_absent(names, should_protect=True) if names else {}
 
     async def file_store(self) -> FileStore:
         return await self._files.access.usage()
@@ -267,5 +276,5 @@ class DaemonService:
             self._shell.post_event(ev.SpaceChanged(not was_full))
 
 
-async def _refuse_reload() -> Reloaded:
+async def _reject_reload() -> Reloaded:
     raise Conflict("the daemon is still starting: try again")

@@ -20,10 +20,10 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
-from taskd.daemon.status.clock_jumps import ClockJumps
+from taskd.daemon.status.clock_jumps import ClockJumpDetector
 from taskd.daemon.store_reader import StoreReader
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError, Unavailable
+from taskd.errors import DatabaseFull, Overloaded, Stopping, StoreError, TaskdError, Unavailable
 from taskd.node import Node
 from taskd.protocol.messages import AttemptEnded, TaskRow, Term
 from taskd.scheduler.stats import Histogram
@@ -43,7 +43,7 @@ CLOCK_STEP_S = 0.001
 CLOCK_READINGS = 3
 STALL_S = 1.25  # The default for `stall_s` of Shell.
 COMMIT_RETRY_S = 0.5
-AWAY_S = 2.0  # A shared database that takes longer to commit counts as unavailable.
+LATE_COMMIT_S = 2.0  # A shared database that takes longer to commit counts as unavailable.
 # If no leader has acknowledged outcomes for this long, the journal is synced, so that they survive a machine crash.
 JOURNAL_SYNC_S = 0.5
 
@@ -52,7 +52,7 @@ EffectHandlers = Mapping[type[fx.Effect], Callable[[Any], None]]
 _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
 
 
-class Answered(Struct, frozen=True):
+class NodeCallResult(Struct, frozen=True):
     """The result of a call, and the durability of its change: "local", "replicated", or "" if nothing changed."""
 
     value: Any
@@ -100,25 +100,25 @@ class Shell:
         self._loop = asyncio.get_running_loop()
         self._alive_at = float("inf")  # when the event loop was last seen running; infinite until `run` starts
         self._is_broken = False
-        self._turn_is_due = True  # `connect` schedules the first flush.
+        self._is_flush_scheduled = True  # `connect` schedules the first flush.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
         self._store_reader = StoreReader(store, self._on_read, node) if store is not None else None
-        self._calls: dict[int, asyncio.Future[Answered]] = {}
-        self._last_call = 0
+        self._calls: dict[int, asyncio.Future[NodeCallResult]] = {}
+        self._last_call_id = 0
         self._commit_started_at: float | None = None  # when the commit in progress started
         self._late_commit_ended_at: float | None = None
-        self.lacks_room = False  # The commit in progress is waiting for disk space.
+        self.is_waiting_for_space = False  # The commit in progress is waiting for disk space.
         self.is_store_removed = False  # The database files are gone, so commits are not durable.
-        self._journal_fails = False
-        self._unwritten_ends: list[AttemptEnded] = []
+        self._is_journal_failing = False
+        self._unjournaled_attempts: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
         self._utc_offset_s = 0.0
-        self._handlers = self._own_handlers()
+        self._handlers = self._builtin_handlers()
         self._read_clock()
         self.post_event(_measure_suspend())
-        self._clock_jumps = ClockJumps(self._utc_offset_s)
+        self._clock_jumps = ClockJumpDetector(self._utc_offset_s)
 
     def connect(self, handlers: EffectHandlers) -> None:
         """Add the effect handlers of the components built on this shell, and start executing effects.
@@ -126,14 +126,14 @@ class Shell:
         Raises:
             AssertionError: An effect that this node can request has no handler, or has two.
         """
-        if twice := handlers.keys() & self._handlers.keys():
-            raise AssertionError(f"effects with two handlers: {_names(twice)}")
+        if duplicates := handlers.keys() & self._handlers.keys():
+            raise AssertionError(f"effects with two handlers: {_names(duplicates)}")
         self._handlers.update(handlers)
         if missing := _effects_of(self.node) - self._handlers.keys():
             raise AssertionError(f"effects without a handler: {_names(missing)}")
-        self._loop.call_soon(self._turn)
+        self._loop.call_soon(self._flush_effects)
 
-    def _own_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
+    def _builtin_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
         """Return the handlers for the effects that the shell executes itself. `connect` adds the others."""
         subscriptions = self.subscriptions
         handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
@@ -156,10 +156,10 @@ class Shell:
             handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
             handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key)
             handlers[fx.Kill] = lambda effect: runner.kill(effect.key)
-            handlers[fx.EndDelivery] = runner.end_delivery
+            handlers[fx.AbortDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal
             handlers[fx.ConnectStream] = runner.connect_stream
-            handlers[fx.TakeBack] = runner.take_back
+            handlers[fx.RecallCalls] = runner.take_back
             handlers[fx.CacheArchives] = runner.cache_archives
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
         return handlers
@@ -185,9 +185,9 @@ class Shell:
         except Exception as error:
             self._exit_after_bug(error)
             return
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            self._loop.call_soon(self._turn)
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush_effects)
 
     def store_lost(self, reason: str) -> None:
         """Exit the daemon because the store can no longer write."""
@@ -198,25 +198,25 @@ class Shell:
         self.is_stopping = True
         self.post_event(ev.StopRequested(grace_s, keeps_tasks))
 
-    async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
+    async def call(self, make_event: Callable[[int], ev.Event]) -> NodeCallResult:
         """Post the event that `make_event` builds from a call ID, and wait for the node's Reply.
 
         Raises the TaskdError in the reply, Stopping, or Unavailable while the leader's database is removed.
         """
         if self.exited.done():
             raise Stopping()
-        self._last_call += 1
-        call = self._last_call
-        event = make(call)
-        if self.is_store_removed and self.leads and type(event) is not ev.CopiesAwaited:  # That call only waits.
+        self._last_call_id += 1
+        call_id = self._last_call_id
+        event = make_event(call_id)
+        if self.is_store_removed and self.leads and type(event) is not ev.ReplicationAwaited:  # That call only waits.
             raise Unavailable("nothing can be changed: the leader's database was removed", advice="taskd status")
-        future: asyncio.Future[Answered] = self._loop.create_future()
-        self._calls[call] = future
+        future: asyncio.Future[NodeCallResult] = self._loop.create_future()
+        self._calls[call_id] = future
         try:
             self.post_event(event)
             return await future
         finally:
-            self._calls.pop(call, None)
+            self._calls.pop(call_id, None)
 
     @property
     def leads(self) -> bool:
@@ -240,24 +240,24 @@ class Shell:
     @property
     def is_commit_late(self) -> bool:
         """Whether the commit in progress is slow. No tasks are dispatched in the meantime."""
-        return self._commit_started_at is not None and monotonic() - self._commit_started_at > AWAY_S
+        return self._commit_started_at is not None and monotonic() - self._commit_started_at > LATE_COMMIT_S
 
     @property
     def was_commit_late(self) -> bool:
         """Whether a commit is or was recently late. Workers may not have started its tasks yet."""
         ended_at = self._late_commit_ended_at
-        return self.is_commit_late or (ended_at is not None and monotonic() - ended_at < AWAY_S)
+        return self.is_commit_late or (ended_at is not None and monotonic() - ended_at < LATE_COMMIT_S)
 
     @property
-    def is_store_away(self) -> bool:
+    def is_store_unreachable(self) -> bool:
         """Whether a shared database is not responding."""
         return self.store is not None and self.store.is_shared and self.is_commit_late
 
     # -- Effects -------------------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
+    def _flush_effects(self) -> None:
         """Execute the node's pending effects, and set the timer for its next deadline."""
-        self._turn_is_due = False
+        self._is_flush_scheduled = False
         if self._is_broken:
             return
         now = monotonic()
@@ -306,7 +306,7 @@ class Shell:
 
     def _commit(self, effect: fx.Commit) -> None:
         """Hand a commit to `_write_commits`, and keep `newest_id` up to date with the rows that it adds."""
-        for rows in (effect.inserted, effect.taken):
+        for rows in (effect.inserted, effect.replicated):
             if rows:
                 self.newest_id = max(self.newest_id, *map(_id_of, rows))
         self._commits.put_nowait(effect)
@@ -315,10 +315,10 @@ class Shell:
         future = self._calls.get(effect.call)
         if future is None or future.done():
             return  # The client is gone.
-        if isinstance(effect.answer, TaskdError):
-            future.set_exception(effect.answer)
+        if isinstance(effect.value, TaskdError):
+            future.set_exception(effect.value)
         else:
-            future.set_result(Answered(effect.answer, effect.durability))
+            future.set_result(NodeCallResult(effect.value, effect.durability))
 
     def _write_journal(self, journal: Journal, runner: Runner, effect: fx.WriteJournal) -> None:
         """Append to the worker's journal, then let the runner release the attempts whose outcomes were written.
@@ -326,21 +326,21 @@ class Shell:
         A failure is only logged, and those attempts are released after the next successful write.
         """
         failpoints.hit("journal.before")
-        self._unwritten_ends += effect.ended
+        self._unjournaled_attempts += effect.ended
         try:
             journal.append(effect)
         except (OSError, StoreError) as error:
             # Outcomes are in memory and on their way to the leader. Only a crash right now would cause a duplicate run.
-            if not self._journal_fails:
+            if not self._is_journal_failing:
                 log("error", "the journal cannot be written", reason=str(error))
-            self._journal_fails = True
+            self._is_journal_failing = True
         else:
-            if self._journal_fails:
+            if self._is_journal_failing:
                 log("info", "the journal can be written again")
-            self._journal_fails = False
-            if self._unwritten_ends:
-                runner.written_down(self._unwritten_ends)
-                self._unwritten_ends = []
+            self._is_journal_failing = False
+            if self._unjournaled_attempts:
+                runner.on_journaled(self._unjournaled_attempts)
+                self._unjournaled_attempts = []
         failpoints.hit("journal.after")
         if effect.ended and self._unsynced_since is None:
             self._unsynced_since = monotonic()
@@ -371,7 +371,7 @@ class Shell:
                 group.create_task(self._write_commits(self.store))
                 group.create_task(self._store_reader.run())
             if self.journal is not None:
-                group.create_task(self._keep_syncing_journal(self.journal))
+                group.create_task(self._sync_journal_periodically(self.journal))
             group.create_task(self._watch_clock())
 
     async def _write_commits(self, store: Store) -> None:
@@ -397,27 +397,27 @@ class Shell:
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:
         """Commit as soon as the disk has enough space and the database responds. Raises StoreError, Overloaded."""
-        is_away = False
+        is_unreachable = False
         while True:
             await self._wait_while_store_is_removed()
             try:
                 await store.commit(commit)
                 break
-            except NoRoom as error:
-                if not self.lacks_room:
+            except DatabaseFull as error:
+                if not self.is_waiting_for_space:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
-                self.lacks_room = True
+                self.is_waiting_for_space = True
                 self._commit_started_at = monotonic()  # The database responded.
             except StoreUnavailable as error:
-                if not is_away:
+                if not is_unreachable:
                     log("error", "the database is unreachable; running tasks continue", reason=error.message)
-                is_away = True
+                is_unreachable = True
             await asyncio.sleep(COMMIT_RETRY_S)
-        if self.lacks_room:
+        if self.is_waiting_for_space:
             log("info", "the disk has free space again")
-        if is_away:
+        if is_unreachable:
             log("info", "the database is back")
-        self.lacks_room = False
+        self.is_waiting_for_space = False
 
     async def _wait_while_store_is_removed(self) -> None:
         """Delay a commit while the database files are removed, because it would vanish with this process.
@@ -453,7 +453,7 @@ class Shell:
             self._utc_offset_s = offset_s
             self.post_event(ev.ClockRead(offset_s))
 
-    async def _keep_syncing_journal(self, journal: Journal) -> None:
+    async def _sync_journal_periodically(self, journal: Journal) -> None:
         """Fsync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment, until canceled.
 
         Acknowledged outcomes are already on the leader's disk.
@@ -493,8 +493,8 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
     if node.scheduler is None:
         effects -= {fx.Commit, *reads}
     if node.worker is None:
-        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.EndDelivery, fx.SendSignal, fx.ConnectStream}
-        effects -= {fx.TakeBack, fx.CacheArchives, fx.WriteJournal}
+        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.AbortDelivery, fx.SendSignal, fx.ConnectStream}
+        effects -= {fx.RecallCalls, fx.CacheArchives, fx.WriteJournal}
     return effects
 
 

@@ -31,33 +31,33 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.daemon.addresses import Addresses
+from taskd.daemon.addresses import AddressPersister
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.curves import CURVES_PATH, CurveProcess
+from taskd.daemon.default_socket import DefaultSocketLinks
 from taskd.daemon.files import Files
-from taskd.daemon.https import Https
-from taskd.daemon.join_log import report_search
+from taskd.daemon.https import HttpsServer
+from taskd.daemon.join_log import warn_while_leaderless
 from taskd.daemon.logs import log
 from taskd.daemon.lost_state import LOST_STATE, StateLossCheck
 from taskd.daemon.relay import directories, executors, outputs
-from taskd.daemon.relay.calls import CallMessage, Calls
-from taskd.daemon.removed_database import RemovalCheck
+from taskd.daemon.relay.calls import CallMessage, PeerCalls
+from taskd.daemon.removed_database import DatabaseRemovalCheck
 from taskd.daemon.schedule_owner_check import ACCESS_PATH, AccessCheck
-from taskd.daemon.sd_notify import Startup
+from taskd.daemon.sd_notify import StartupReporter
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
 from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.daemon.usual_socket import UsualSocket
 from taskd.daemon.watch_resync import resync_watches
-from taskd.daemon.worker.runners import WorkerRunners, task_user
+from taskd.daemon.worker.runners import WorkerRunners, resolve_task_user
 from taskd.discovery import Discovery
-from taskd.errors import DirectoryHangs, NoRoom, StoreError, TaskdError
+from taskd.errors import DatabaseFull, StoreError, TaskdError, UserDirectoryUnresponsive
 from taskd.node import Node
 from taskd.protocol.messages import NodeInfo, Role
-from taskd.protocol.session import Standing
+from taskd.protocol.session import LeadershipStatus
 from taskd.scheduler.scheduler import Scheduler
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.sqlite.store import SQLiteStore
@@ -68,7 +68,7 @@ from taskd.util.formats.cron import next_after
 from taskd.util.system.paths import SOCKET_NAME
 from taskd.util.system.user_directory import UserDirectory
 from taskd.worker.journal.journal import Journal
-from taskd.worker.runner.output.output import RUNNING_NAME
+from taskd.worker.runner.output.output import RUNNING_DIRECTORY_NAME
 
 RETRY_S = 0.5
 
@@ -76,7 +76,7 @@ RETRY_S = 0.5
 _InternalRoutes = dict[str, Callable[[ApiRequest], Awaitable[ApiResponse]]]
 
 
-class Background:
+class BackgroundTasks:
     """Coroutines that run until the daemon stops. Calls from other nodes run directly in `group`."""
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
@@ -84,7 +84,7 @@ class Background:
         self._tasks: set[asyncio.Task[None]] = set()
 
     @classmethod
-    async def opened(cls, stack: AsyncExitStack) -> Background:
+    async def create(cls, stack: AsyncExitStack) -> BackgroundTasks:
         """Create an instance tied to `stack`. When the stack closes, all coroutines are canceled and awaited."""
         background = cls(await stack.enter_async_context(asyncio.TaskGroup()))
         stack.callback(lambda: [task.cancel() for task in background._tasks])
@@ -111,15 +111,15 @@ class Resources:
     files: Files
     store: Store | None  # None if this node is not a scheduler
     loaded: ev.Loaded | None  # the content of `store`
-    work: WorkerRunners | None  # None if this node is not a worker
+    runners: WorkerRunners | None  # None if this node is not a worker
 
 
 @dataclass(frozen=True, kw_only=True)
-class Parts:
+class Components:
     """A daemon's connected components."""
 
     resources: Resources
-    background: Background
+    background: BackgroundTasks
     mesh: Mesh
     shell: Shell
     audit: AuditLog
@@ -129,7 +129,9 @@ class Parts:
 # -- Users and groups --------------------------------------------------------------------------------------------------
 
 
-async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: Startup) -> UserDirectory | None:
+async def wait_for_users(
+    config: Config, stop_requested: asyncio.Event, startup: StartupReporter
+) -> UserDirectory | None:
     """Wait until the user directory (for example LDAP) has resolved the users and groups that the daemon needs.
 
     The lookups warm the returned directory's cache, so that they cannot fail later. Returns None if the daemon is
@@ -137,21 +139,21 @@ async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: St
     """
     users = UserDirectory()
     is_logged = False
-    while not stop_wanted.is_set():
+    while not stop_requested.is_set():
         try:
             await users.user_name(os.geteuid())
-            await task_user(config.worker, users)
+            await resolve_task_user(config.worker, users)
             for group in (config.api.socket_group, ADMIN_GROUP, config.worker.pause_group):
                 await users.group_id(group)
-        except (DirectoryHangs, OSError) as error:
+        except (UserDirectoryUnresponsive, OSError) as error:
             if not is_logged:
                 log("error", "waiting for the user directory service", reason=str(error))
-                startup.waits_for("the user directory service (for example LDAP), which is not responding")
+                startup.report_waiting("the user directory service (for example LDAP), which is not responding")
             is_logged = True
         else:
             return users
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop_wanted.wait(), RETRY_S)
+            await asyncio.wait_for(stop_requested.wait(), RETRY_S)
     return None
 
 
@@ -161,52 +163,54 @@ async def wait_for_users(config: Config, stop_wanted: asyncio.Event, startup: St
 async def open_store(
     stack: AsyncExitStack,
     state: StateDirectory,
-    stop_wanted: asyncio.Event,
+    stop_requested: asyncio.Event,
     config: Config,
     identity: Identity,
     *,
-    startup: Startup,
+    startup: StartupReporter,
 ) -> tuple[Store, ev.Loaded] | None:
     """Open and load the database, retrying while its disk is full or its server is unreachable.
 
-    Returns None if the daemon is stopped first. Raises StoreError, StateOfOtherCluster.
+    Returns None if the daemon is stopped first. Raises StoreError, ClusterMismatchError.
     """
     is_logged = False
-    while not stop_wanted.is_set():
+    while not stop_requested.is_set():
         try:
-            async with AsyncExitStack() as opened:
+            async with AsyncExitStack() as store_stack:
                 store: Store
                 if config.store.url:
-                    store = await _open_shared(opened, config, identity)
+                    store = await _open_shared(store_stack, config, identity)
                 else:
-                    store = SQLiteStore(state.of("scheduler") / "taskd.db")
-                    opened.callback(store.close)
+                    store = SQLiteStore(state.role_directory("scheduler") / "taskd.db")
+                    store_stack.callback(store.close)
                 loaded = await store.load()
-                stack.push_async_exit(opened.pop_all())
+                stack.push_async_exit(store_stack.pop_all())
                 return store, loaded
-        except (NoRoom, StoreUnavailable) as error:
+        except (DatabaseFull, StoreUnavailable) as error:
             if not is_logged:
-                what = "free space on the disk of the database" if isinstance(error, NoRoom) else "the database"
-                log("error", f"waiting for {what}", reason=error.message)
-                startup.waits_for(f"{what}: {error.message}")
+                subject = (
+                    "free space on the disk of the database" if isinstance(error, DatabaseFull) else "the database"
+                )
+                log("error", f"waiting for {subject}", reason=error.message)
+                startup.report_waiting(f"{subject}: {error.message}")
             is_logged = True
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop_wanted.wait(), RETRY_S)
+            await asyncio.wait_for(stop_requested.wait(), RETRY_S)
     return None
 
 
 async def _open_shared(stack: AsyncExitStack, config: Config, identity: Identity) -> Store:
-    """Open the shared PostgreSQL database. Raises StoreUnavailable, StoreError, StateOfOtherCluster."""
+    """Open the shared PostgreSQL database. Raises StoreUnavailable, StoreError, ClusterMismatchError."""
     try:
         from taskd.store.postgres.store import PostgresStore  # noqa: PLC0415  # asyncpg is optional
     except ModuleNotFoundError as error:
         raise StoreError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
     # This store ID is stable across restarts and unique among nodes, even across clusters.
-    own = blake2b(f"{identity.node_id} {identity.first_start}".encode(), digest_size=16)
-    store = PostgresStore(config.store.url, own.digest())
+    store_id_hash = blake2b(f"{identity.node_id} {identity.first_start}".encode(), digest_size=16)
+    store = PostgresStore(config.store.url, store_id_hash.digest())
     stack.callback(store.close)
     await store.open()
-    await store.claim_for(config.node.cluster)
+    await store.claim_for_cluster(config.node.cluster)
     return store
 
 
@@ -226,21 +230,22 @@ async def start_worker(
     users: UserDirectory,
 ) -> WorkerRunners:
     """Open the journal and the runners."""
-    settings = replace(config.worker, task_user=await task_user(config.worker, users))
+    settings = replace(config.worker, task_user=await resolve_task_user(config.worker, users))
     if settings.task_user != config.worker.task_user:
         log("info", "tasks do not run as root; [worker] task_user sets their user", user=settings.task_user)
-    directory = state.of("worker")
+    directory = state.role_directory("worker")
     journal = Journal.open(directory / "journal")
     stack.callback(journal.close)
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
-    elif journal.is_new and (directory / RUNNING_NAME).exists():  # Each start creates that directory after the journal.
+    # Each start creates that directory after the journal.
+    elif journal.is_new and (directory / RUNNING_DIRECTORY_NAME).exists():
         log(
             "error",
             "the journal is missing or empty: results that had not reached a leader are lost",
             state_dir=str(directory),
         )
-    work = WorkerRunners(
+    runners = WorkerRunners(
         directory,
         store_id,
         socket,
@@ -249,19 +254,19 @@ async def start_worker(
         files=files,
         name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
-        scheduler_directory=state.of("scheduler"),  # The services of both roles share one state directory.
+        scheduler_directory=state.role_directory("scheduler"),  # The services of both roles share one state directory.
         restricted_users=config.api.restricted_users,
     )
-    await work.runner.open()
-    stack.push_async_callback(work.runner.close)
-    await work.gpus.open()
-    return work
+    await runners.runner.open()
+    stack.push_async_callback(runners.runner.close)
+    await runners.gpus.open()
+    return runners
 
 
 # -- The node and its components ---------------------------------------------------------------------------------------
 
 
-async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Parts:
+async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Components:
     """Construct and connect the components. Nothing is sent or received yet.
 
     Args:
@@ -274,15 +279,15 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     # The shell and the calls send through the mesh, and the mesh delivers to them, but only after `join_cluster`.
     def on_event(event: MeshEvent) -> None:
         if isinstance(event, ev.PeerDown):
-            calls.peer_down(event.node_id)
+            calls.on_peer_down(event.node_id)
         shell.post_event(event)
 
     def on_call(node_id: int, message: CallMessage, key_role: Role) -> None:
         calls.on_message(node_id, message, key_role)
 
-    def standing() -> Standing:
+    def leadership_status() -> LeadershipStatus:
         """Return whether this node leads or may lead. The mesh reports this to nodes that run another version."""
-        return Standing(shell.node.leads_or_claims, shell.node.may_lead)
+        return LeadershipStatus(shell.node.leads_or_claims, shell.node.may_lead)
 
     mesh = Mesh(
         node=resources.info,
@@ -298,47 +303,47 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         on_call=on_call,
         log=log,
         # A worker's tasks survive a daemon crash, so peers expect it back unless it stops permanently.
-        is_expected_back=resources.work is not None,
-        standing=standing,
+        will_restart=resources.runners is not None,
+        standing=leadership_status,
     )
     shell = _open_shell(resources, mesh, is_founder=is_founder)
     audit = AuditLog(resources.state.main / "audit.log", config.api.audit_bytes_max)
     stack.callback(audit.close)
-    background = await Background.opened(stack)
-    calls = Calls(background.group, mesh)
+    background = await BackgroundTasks.create(stack)
+    calls = PeerCalls(background.group, mesh)
     service = _open_service(resources, shell, calls, audit)
 
     async def start_scheduled(run: ScheduledRun) -> None:
         """Submit a due run of a schedule, and notify the node if the run was skipped."""
-        left_out = await start_run(run, service.api)
-        if left_out is not None:
-            shell.post_event(left_out)
+        skipped = await start_run(run, service.api)
+        if skipped is not None:
+            shell.post_event(skipped)
 
     _connect_scheduler(resources, shell, is_founder=is_founder)
     if shell.node.scheduler is not None:
-        state_loss = StateLossCheck(resources.state.of("scheduler"), shell.node.scheduler.outbox)
+        state_loss = StateLossCheck(resources.state.role_directory("scheduler"), shell.node.scheduler.outbox)
         service.problems.add_checks(state_loss.problems)
         background.start(state_loss.run())
         stack.callback(state_loss.write_marker)  # The daemon may stop right after its first commit.
-    if resources.work is not None:
-        resources.work.connect(shell.post_event)
-        resources.work.inputs.connect(lambda request: dispatch(request, service.api))
+    if resources.runners is not None:
+        resources.runners.connect(shell.post_event)
+        resources.runners.inputs.connect(lambda request: dispatch(request, service.api))
 
     def on_run_due(effect: fx.StartRun) -> None:
         background.start(start_scheduled(effect.run))
 
-    shell.connect({fx.Forged: audit.record_forgery, fx.StartRun: on_run_due})
+    shell.connect({fx.ReportForgery: audit.record_forgery, fx.StartRun: on_run_due})
     background.start(shell.run())
-    return Parts(resources=resources, background=background, mesh=mesh, shell=shell, audit=audit, service=service)
+    return Components(resources=resources, background=background, mesh=mesh, shell=shell, audit=audit, service=service)
 
 
 def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
     config = resources.config
-    work = resources.work
+    runners = resources.runners
     subscriptions = Subscriptions()
     resources.stack.callback(subscriptions.close)
     settings = scheduler_settings(config) if resources.store is not None else None
-    offer = work.offer() if work is not None else None
+    offer = runners.offer() if runners is not None else None
     random = Random()  # noqa: S311 # jitter, not a secret
     node = Node(
         resources.info,
@@ -354,27 +359,29 @@ def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
         subscriptions,
         mesh,
         store=resources.store,
-        journal=work.journal if work is not None else None,
-        runner=work.runner if work is not None else None,
+        journal=runners.journal if runners is not None else None,
+        runner=runners.runner if runners is not None else None,
         stall_s=config.network.peer_timeout_s / 2,
     )
     resources.stack.callback(shell.close)
     return shell
 
 
-def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: AuditLog) -> DaemonService:
+def _open_service(resources: Resources, shell: Shell, calls: PeerCalls, audit: AuditLog) -> DaemonService:
     """Construct the service behind the API, and register it to handle calls from other nodes."""
     config = resources.config
     store = resources.store
-    work = resources.work
+    runners = resources.runners
     free_min_bytes = config.scheduler.free_disk_min_bytes
     backups = None
     if isinstance(store, SQLiteStore):
         backups = Backups(store, resources.info, config.node.cluster, free_min_bytes)
     authenticator = UnixAuthenticator(resources.users, config.api.socket_group, config.api.socket_mode)
     access = AccessCheck(shell, calls, tokens_path(config), authenticator.may_connect)
-    executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
-    curves = CurveProcess(work.output if work is not None else None)
+    executor_shutdown = executors.ExecutorShutdown(
+        calls, runners.python.shut_down_executor if runners is not None else None
+    )
+    curves = CurveProcess(runners.output if runners is not None else None)
     resources.stack.push_async_callback(curves.close)
     service = DaemonService(
         shell,
@@ -388,46 +395,50 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
         free_disk_min_bytes=free_min_bytes,
         audit_log=audit,
         access=access,
-        executor_ends=executor_ends,
+        executor_shutdown=executor_shutdown,
         curves=curves,
         backups=backups,
-        work=work,
+        runners=runners,
     )
     service.problems.add_checks(
         shell.problems, shell.mesh.problems, resources.files.process.problems, resources.users.problems
     )
-    if work is not None:
-        service.problems.add_checks(work.problems)
+    if runners is not None:
+        service.problems.add_checks(runners.problems)
     if isinstance(store, SQLiteStore):
         service.problems.add_checks(store.problems)
 
-    async def answer_executor_end(request: ApiRequest) -> ApiResponse:
-        return executor_ends.answer(request)
+    async def handle_executor_shutdown(request: ApiRequest) -> ApiResponse:
+        return executor_shutdown.handle_request(request)
 
-    async def answer_directories(request: ApiRequest) -> ApiResponse:
-        return await directories.answer(request, work.directories if work is not None else None)
+    async def handle_directories(request: ApiRequest) -> ApiResponse:
+        return await directories.handle_directory_query(request, runners.directories if runners is not None else None)
 
-    async def answer_output(request: ApiRequest) -> ApiResponse:
-        return outputs.answer_output(request, work.read_output if work is not None else None, service.api.failures)
+    async def handle_output(request: ApiRequest) -> ApiResponse:
+        return outputs.handle_output_request(
+            request, runners.read_output if runners is not None else None, service.api.failures
+        )
 
     internal_routes: _InternalRoutes = {
-        ACCESS_PATH: access.answer,
-        CURVES_PATH: curves.answer,
-        directories.PATH: answer_directories,
-        executors.PREFIX: answer_executor_end,
-        outputs.PREFIX: answer_output,
+        ACCESS_PATH: access.handle_request,
+        CURVES_PATH: curves.handle_request,
+        directories.PATH: handle_directories,
+        executors.PREFIX: handle_executor_shutdown,
+        outputs.PREFIX: handle_output,
     }
-    calls.serve(lambda request: _answer_node(request, internal_routes, service))
+    calls.serve(lambda request: _handle_peer_request(request, internal_routes, service))
     return service
 
 
-async def _answer_node(request: ApiRequest, internal_routes: _InternalRoutes, service: DaemonService) -> ApiResponse:
+async def _handle_peer_request(
+    request: ApiRequest, internal_routes: _InternalRoutes, service: DaemonService
+) -> ApiResponse:
     """Handle a peer's request: an internal one from the leader, or a relayed one if this node is the leader."""
-    for path, answer in internal_routes.items():
+    for path, handler in internal_routes.items():
         matches = request.path.startswith(path) if path.endswith("/") else request.path == path
         if matches:
             try:
-                return await answer(request)
+                return await handler(request)
             except TaskdError as error:
                 return error_response(error)
     return await dispatch(request, service.api, is_relayed=True)
@@ -444,7 +455,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
         store.watch_writer(shell.store_lost)  # Exit immediately instead of waiting for a commit to fail.
     shell.newest_id = loaded.newest_id
     shell.post_event(loaded)
-    shell.post_event(ev.DiallingChanged(is_dialling=True))
+    shell.post_event(ev.DialingChanged(is_dialing=True))
     if loaded.is_empty and not (is_founder or store.is_shared):
         log("info", "looking for other schedulers", seconds=round(resources.config.scheduler.empty_wait_s))
     scheduler.signer.set_secrets(*shell.mesh.ring.signing_secrets)
@@ -452,34 +463,34 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
     """Extract the settings that the leader's decisions depend on. All but two have the same name in the file."""
-    given = asdict(config.scheduler)
-    same = {name: given[name] for name in SchedulerSettings.__struct_fields__ if name in given}
+    configured = asdict(config.scheduler)
+    same_named = {name: configured[name] for name in SchedulerSettings.__struct_fields__ if name in configured}
     finished_age_max_s = config.scheduler.finished_age_max
     is_shared = bool(config.store.url)
-    return SchedulerSettings(**same, finished_age_max_s=finished_age_max_s, is_shared=is_shared)
+    return SchedulerSettings(**same_named, finished_age_max_s=finished_age_max_s, is_shared=is_shared)
 
 
 # -- Other nodes -------------------------------------------------------------------------------------------------------
 
 
-async def join_cluster(parts: Parts) -> None:
+async def join_cluster(components: Components) -> None:
     """Listen for other nodes and look for schedulers. Raises ConfigError."""
-    resources = parts.resources
+    resources = components.resources
     network = resources.config.network
-    mesh = parts.mesh
-    shell = parts.shell
-    addresses = Addresses(resources.state.main / "addresses.json", mesh)
+    mesh = components.mesh
+    shell = components.shell
+    addresses = AddressPersister(resources.state.main / "addresses.json", mesh)
     addresses.load()
     await mesh.start()
     resources.stack.push_async_callback(mesh.stop, "stopping")
-    for moved in parts.service.moved_ports():
+    for moved in components.service.moved_ports():
         log("info", "the default port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
-    parts.background.start(addresses.keep_saving())
+    components.background.start(addresses.save_periodically())
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)
-        parts.background.start(report_search(shell, mesh, sources))
+        components.background.start(warn_while_leaderless(shell, mesh, sources))
     else:
-        parts.background.start(_report_first_answers(shell, mesh, shell.node.scheduler))
+        components.background.start(_report_initial_dials_done(shell, mesh, shell.node.scheduler))
     if network.mdns:
         discovery = Discovery(
             resources.info,
@@ -489,59 +500,63 @@ async def join_cluster(parts: Parts) -> None:
             log,
             lambda: shell.leader is not None,
         )
-        parts.background.start(discovery.run())
+        components.background.start(discovery.run())
 
 
-async def _report_first_answers(shell: Shell, mesh: Mesh, scheduler: Scheduler) -> None:
+async def _report_initial_dials_done(shell: Shell, mesh: Mesh, scheduler: Scheduler) -> None:
     """Notify the scheduler once the initial attempts to reach the other schedulers have finished.
 
     It does not claim leadership before then, because an existing leader may just be slow to respond.
     """
-    others = scheduler.nodes.away(shell.utc(), present=(scheduler.node.node_id,))
-    await mesh.wait_for_first_answers([row.node_id for row in others])
-    shell.post_event(ev.DiallingChanged(is_dialling=False))
+    others = scheduler.nodes.absent_schedulers(shell.utc(), present=(scheduler.node.node_id,))
+    await mesh.wait_for_initial_connections([row.node_id for row in others])
+    shell.post_event(ev.DialingChanged(is_dialing=False))
 
 
 # -- Background work ---------------------------------------------------------------------------------------------------
 
 
-def start_background_work(parts: Parts) -> None:
+def start_background_work(components: Components) -> None:
     """Start the loops that run until the daemon stops."""
-    start = parts.background.start
-    shell = parts.shell
-    files = parts.resources.files
-    store = parts.resources.store
-    work = parts.resources.work
-    start(files.process.run(shell, parts.mesh, on_reachable=work.report_offer if work is not None else lambda: None))
-    start(files.process.keep_pinging())
-    start(files.process.keep_socket())
-    if work is not None:
-        start(work.gpus.run())
-        start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
+    start = components.background.start
+    shell = components.shell
+    files = components.resources.files
+    store = components.resources.store
+    runners = components.resources.runners
+    start(
+        files.process.run(
+            shell, components.mesh, on_reachable=runners.report_offer if runners is not None else lambda: None
+        )
+    )
+    start(files.process.ping_periodically())
+    start(files.process.maintain_socket())
+    if runners is not None:
+        start(runners.gpus.run())
+        start(runners.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
         assert shell.node.worker is not None
-        start(work.evictor.run(shell.node.worker.assigned))
-        start(files.process.keep_making_room(work.evictor.make_room_for_store))
-        start(work.inputs.task_archives.keep_downloading_ahead())
-        start(work.unpacked_data.keep_removing_archives())
-        start(work.watch_health())
-        start(work.software.watch(work.report_offer))
-        start(work.services.watch())
-        start(work.availability.watch(shell, work.offer))
+        start(runners.evictor.run(shell.node.worker.assigned_attempts))
+        start(files.process.serve_space_requests(runners.evictor.reclaim_for_store))
+        start(runners.inputs.task_archives.run_prefetcher())
+        start(runners.unpacked_data.remove_unpacked_archives())
+        start(runners.watch_health())
+        start(runners.software.watch(runners.report_offer))
+        start(runners.services.watch())
+        start(runners.availability.watch(shell, runners.offer))
         # Load handlers in the background: a module may hang, and the service manager would time the daemon out.
-        start(work.pool.load(work.on_handlers_changed))
-    start(parts.service.problems.run(parts.mesh.report_problems))
+        start(runners.pool.load(runners.on_handlers_changed))
+    start(components.service.problems.run(components.mesh.report_problems))
     if store is None:
-        start(files.deletion.keep_pruning_cache())
+        start(files.deletion.prune_cache_periodically())
     else:
-        problems = parts.service.problems
+        problems = components.service.problems
         start(resync_watches(shell, store))
-        start(files.process.keep_checking_claims(store))
-        start(parts.service.archive_retention.run(lambda: problems.own_problem(LOST_STATE) is not None))
+        start(files.process.serve_claim_checks(store))
+        start(components.service.archive_retention.run(lambda: problems.local_problem(LOST_STATE) is not None))
         start(store.watch_for_hangs())
-        start(parts.service.feed.run())
-        start(parts.service.watch_disk())
+        start(components.service.feed.run())
+        start(components.service.watch_disk())
         if isinstance(store, SQLiteStore):
-            removal = RemovalCheck(store, shell)
+            removal = DatabaseRemovalCheck(store, shell)
             problems.add_checks(removal.problems)
             start(removal.run())
         if store.is_shared:
@@ -553,38 +568,38 @@ def start_background_work(parts: Parts) -> None:
 # -- Clients -----------------------------------------------------------------------------------------------------------
 
 
-async def serve_api(parts: Parts) -> Https | None:
+async def serve_api(components: Components) -> HttpsServer | None:
     """Serve clients on the Unix socket and, if configured, over HTTPS. Raises ConfigError."""
-    stack = parts.resources.stack
-    config = parts.resources.config
+    stack = components.resources.stack
+    config = components.resources.config
     api = config.api
     user_limits = UserLimits(api.requests_per_s_max)
-    local = await serve(
-        parts.service.api,
-        Path(parts.resources.socket),
+    local_server = await serve(
+        components.service.api,
+        Path(components.resources.socket),
         api.socket_mode,
         api.socket_group,
         body_bytes_max=api.body_bytes_max,
         user_limits=user_limits,
         pause_group=config.worker.pause_group,
-        users=parts.resources.users,
+        users=components.resources.users,
     )
-    stack.push_async_callback(local.close)
-    assert local.file is not None
-    parts.service.problems.add_checks(local.file.problems)
-    keeping = parts.background.start(local.file.keep_listening(local.use_unix_listener))
-    stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
-    if local.file.path.name != SOCKET_NAME and not config.node.socket:
-        usual = UsualSocket(local.file.path)
-        usual.update()
-        parts.service.problems.add_checks(usual.problems)
-        stack.callback(usual.leave)
-        stack.callback(parts.background.start(usual.keep_updating()).cancel)
+    stack.push_async_callback(local_server.close)
+    assert local_server.file is not None
+    components.service.problems.add_checks(local_server.file.problems)
+    listener_task = components.background.start(local_server.file.keep_listening(local_server.use_unix_listener))
+    stack.callback(listener_task.cancel)  # This runs before `local.close` removes the file.
+    if local_server.file.path.name != SOCKET_NAME and not config.node.socket:
+        default_socket = DefaultSocketLinks(local_server.file.path)
+        default_socket.update()
+        components.service.problems.add_checks(default_socket.problems)
+        stack.callback(default_socket.hand_over)
+        stack.callback(components.background.start(default_socket.update_periodically()).cancel)
     if not api.listen:
         return None
-    https = Https(parts.service.api, config, user_limits)
+    https = HttpsServer(components.service.api, config, user_limits)
     stack.push_async_callback(https.close)
-    parts.service.problems.add_checks(https.problems)
+    components.service.problems.add_checks(https.problems)
     if not await https.open():
-        parts.background.start(https.keep_trying())
+        components.background.start(https.retry_until_open())
     return https

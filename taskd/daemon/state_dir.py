@@ -19,13 +19,13 @@ import msgspec
 from msgspec import Meta, Struct
 
 from taskd.config.settings import NodeSection, socket_path
-from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
+from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, record_machine_id
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.protocol.messages import Role
 from taskd.store import cluster_name
-from taskd.store.obsolete_state import refuse_obsolete_state
-from taskd.util.formats.values import format_instant, instant_utc
+from taskd.store.obsolete_state import check_state_format
+from taskd.util.formats.values import format_instant, parse_time_utc
 from taskd.util.system import paths
 from taskd.util.system.private_files import save_private, try_lock
 
@@ -41,7 +41,7 @@ class StateDirectory:
     """
 
     def __init__(self, path: Path, roles: Sequence[Role]) -> None:
-        refuse_obsolete_state(path)
+        check_state_format(path)
         self.path = path
         self.roles = tuple(roles)
         self._locks: list[int] = []
@@ -51,36 +51,36 @@ class StateDirectory:
                 if paths.is_in_memory(str(path)):
                     log("warning", "the state is in memory (tmpfs): a reboot deletes it", state_dir=str(path))
             for role in self.roles:
-                self._create_and_lock(self.of(role))
+                self._create_and_lock(self.role_directory(role))
         except BaseException:
             self.close()
             raise
 
     @classmethod
-    def opened(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
+    def from_settings(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
         """Open the configured state directory, or the default one.
 
         Also raises ConfigError if the default directory is new and this machine's state may be in another one, and
-        StateOfOtherCluster if the settings specify a different cluster.
+        ClusterMismatchError if the settings specify a different cluster.
         """
-        path = Path(settings.state_dir or paths.places().state)
-        cluster_name.refuse_other_cluster(path, settings.cluster)
-        if settings.state_dir or not paths.is_of_host(str(path)):
+        path = Path(settings.state_dir or paths.base_directories().state)
+        cluster_name.check_cluster_name(path, settings.cluster)
+        if settings.state_dir or not paths.is_per_host_state_directory(str(path)):
             return cls(path, roles)
         with _as_config_error(path):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             check_for_earlier_state(path, roles)
         state = cls(path, roles)
-        mark_as_own(path)
+        record_machine_id(path)
         return state
 
     def claim_for(self, cluster: str) -> None:
         """Record the cluster's name in each role's directory, so that a start in another cluster is refused.
 
-        Raises StateOfOtherCluster, ConfigError.
+        Raises ClusterMismatchError, ConfigError.
         """
-        cluster_name.refuse_other_cluster(self.path, cluster)
-        for directory in map(self.of, self.roles):
+        cluster_name.check_cluster_name(self.path, cluster)
+        for directory in map(self.role_directory, self.roles):
             path = directory / cluster_name.FILE_NAME
             if not os.path.lexists(path):
                 cluster_name.record_cluster(directory, cluster)
@@ -90,13 +90,13 @@ class StateDirectory:
                     "remove the file and try again"
                 )
 
-    def of(self, role: Role) -> Path:
+    def role_directory(self, role: Role) -> Path:
         return self.path / role
 
     @property
     def main(self) -> Path:
         """The directory that holds the identity: the scheduler's, if this node is one."""
-        return self.of("scheduler" if "scheduler" in self.roles else self.roles[0])
+        return self.role_directory("scheduler" if "scheduler" in self.roles else self.roles[0])
 
     def close(self) -> None:
         """Release the locks."""
@@ -120,7 +120,7 @@ class StateDirectory:
             lock = try_lock(directory / LOCK_NAME)
         if lock is None:
             raise AlreadyRunning(
-                f"another daemon{_holder(directory / LOCK_NAME)} uses {directory}: "
+                f"another daemon{_describe_lock_holder(directory / LOCK_NAME)} uses {directory}: "
                 "stop it first, or give this one its own directory with --state-dir"
             )
         self._locks.append(lock)
@@ -141,26 +141,26 @@ class Identity(Struct, frozen=True, forbid_unknown_fields=True):
     format: int = 1  # of the state directory: see obsolete_state.py
 
 
-def identify(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
+def load_or_create_identity(state: StateDirectory, requested_id: int, now_utc: float) -> Identity:
     """Return the identity in the state directory, or create one from `now_utc`. A `requested_id` of 0 means any.
 
     Raises ConfigError if the directory has a different ID or the file is corrupt.
     """
-    identity = known_identity(state, now_utc)
+    identity = read_identity(state, now_utc)
     if identity is None:
-        identity = _new_identity(state, wanted_id, now_utc)
+        identity = _new_identity(state, requested_id, now_utc)
         write_identity(state, identity)
         return identity
-    if wanted_id not in (0, identity.node_id):
+    if requested_id not in (0, identity.node_id):
         raise ConfigError(
-            f"node ID {wanted_id} was requested, but {state.main} belongs to node {identity.node_id}: "
+            f"node ID {requested_id} was requested, but {state.main} belongs to node {identity.node_id}: "
             "omit the ID, or give the new node its own directory with --state-dir",
             field="node.id",
         )
     return identity
 
 
-def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
+def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
     """Return the identity in the state directory, or None if it is new. Raises ConfigError if the file is corrupt."""
     path = state.main / paths.IDENTITY_NAME
     with _as_config_error(path):
@@ -170,7 +170,7 @@ def known_identity(state: StateDirectory, now_utc: float) -> Identity | None:
             return None
     try:
         identity = msgspec.json.decode(raw, type=Identity)
-        instant_utc(identity.first_start, now_utc)  # Raises ValueError for an invalid timestamp.
+        parse_time_utc(identity.first_start, now_utc)  # Raises ValueError for an invalid timestamp.
     except (msgspec.DecodeError, ValueError) as error:
         raise ConfigError(
             f"{path} is damaged ({error}): restore it, or remove it and start once with --node-id and this node's ID"
@@ -188,9 +188,9 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
         path.unlink(missing_ok=True)
 
 
-def _new_identity(state: StateDirectory, wanted_id: int, now_utc: float) -> Identity:
+def _new_identity(state: StateDirectory, requested_id: int, now_utc: float) -> Identity:
     # Use microseconds, because machines that are powered on together must get different IDs.
-    node_id = wanted_id or int((now_utc - YEAR_2025_S) * 1_000_000)
+    node_id = requested_id or int((now_utc - YEAR_2025_S) * 1_000_000)
     if node_id <= 0:
         raise ConfigError(
             f"the clock says {format_instant(max(now_utc, 0.0))}: set it, "
@@ -204,7 +204,7 @@ def _new_identity(state: StateDirectory, wanted_id: int, now_utc: float) -> Iden
 # -- The socket --------------------------------------------------------------------------------------------------------
 
 
-class SocketPlace:
+class SocketReservation:
     """A path for a socket, reserved until `close`."""
 
     def __init__(self, path: str, lock: int) -> None:
@@ -218,7 +218,7 @@ class SocketPlace:
         os.close(self._lock)
 
 
-def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
+def reserve_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketReservation:
     """Reserve the path for this daemon's socket.
 
     A stale socket is removed. Raises AlreadyRunning if the path is in use, ConfigError if it cannot be
@@ -229,15 +229,15 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
         directory = os.path.dirname(path)
         with _as_config_error(Path(directory)):
             os.makedirs(directory, mode=0o755 if directory == paths.SYSTEM.runtime else 0o700, exist_ok=True)
-    place = _claim(paths.checked_socket_path(path))
-    if place is None:
+    reservation = _try_reserve(paths.checked_socket_path(path))
+    if reservation is None:
         raise AlreadyRunning(
             f"another daemon is listening on {path}: stop it first, or choose another path with --socket"
         )
-    return place
+    return reservation
 
 
-def _claim(path: str) -> SocketPlace | None:
+def _try_reserve(path: str) -> SocketReservation | None:
     """Reserve a socket path and remove any stale socket. Return None if a live daemon is using it."""
     with _as_config_error(Path(path)), contextlib.ExitStack() as stack:
         # Check the lock rather than connecting, because a daemon that is still starting does not respond.
@@ -246,27 +246,27 @@ def _claim(path: str) -> SocketPlace | None:
             return None
         stack.callback(os.close, lock)
         try:
-            if paths.answers(path):  # A process is listening without holding the lock.
+            if paths.is_listening(path):  # A process is listening without holding the lock.
                 return None
         except PermissionError:
             return None
         if os.path.lexists(path):
-            is_usual_link = os.path.islink(path) and os.readlink(path) in paths.ROLE_SOCKET_NAMES.values()
-            if not is_usual_link and not stat.S_ISSOCK(os.lstat(path).st_mode):
+            is_role_link = os.path.islink(path) and os.readlink(path) in paths.ROLE_SOCKET_NAMES.values()
+            if not is_role_link and not stat.S_ISSOCK(os.lstat(path).st_mode):
                 raise ConfigError(f"{path} is in the way of the socket: it is another kind of file")
             os.unlink(path)
         stack.pop_all()
-    return SocketPlace(path, lock)
+    return SocketReservation(path, lock)
 
 
-def _holder(path: Path) -> str:
+def _describe_lock_holder(path: Path) -> str:
     """Describe the process that holds a lock, including its host if remote. Return "" if unknown."""
     try:
-        digits, _, host = path.read_text().strip().partition(" ")
+        pid_text, _, host = path.read_text().strip().partition(" ")
     except (OSError, UnicodeDecodeError):
         return ""
     where = f" on {host}" if host and host != os.uname().nodename else ""
-    return f" (process {digits}{where})" if digits.isdigit() else ""
+    return f" (process {pid_text}{where})" if pid_text.isdigit() else ""
 
 
 @contextlib.contextmanager

@@ -16,18 +16,18 @@ from taskd.daemon.sd_notify import SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.protocol.messages import AttemptKey, AttemptProgress
-from taskd.util.system.named_path import NamedPath
+from taskd.util.system.path_executor import PathExecutor
 
 # Extra time after the grace period and the last delivery. After that, the process exits regardless.
 STOP_MARGIN_S = 10.0
 CHECK_S = 1.0
-LOG_EVERY_S = 10.0
+LOG_INTERVAL_S = 10.0
 SYSTEMCTL_S_MAX = 5.0
-TASKS_NAMED_MAX = 3
+TASKS_LISTED_MAX = 3
 
 
 async def wait_until_stopped(
-    shell: Shell, work: WorkerRunners | None, reporter: SystemdReporter, grace_s: float, longest_grace_s: float
+    shell: Shell, runners: WorkerRunners | None, reporter: SystemdReporter, grace_s: float, longest_grace_s: float
 ) -> bool:
     """Wait for a stopping node to exit. Return False on timeout.
 
@@ -39,28 +39,33 @@ async def wait_until_stopped(
     reporter.stopping(longest_grace_s + 2 * STOP_MARGIN_S)
     hurry_at = time.monotonic() + max(grace_s, min(longest_grace_s, RESUME_GRACE_S))
     grace_ends_at = time.monotonic() + longest_grace_s
-    give_up_at = grace_ends_at + STOP_MARGIN_S
-    log_at = 0.0
-    systemctl = NamedPath("a directory in PATH", "systemd cannot be queried")
+    deadline = grace_ends_at + STOP_MARGIN_S
+    next_log_at = 0.0
+    systemctl = PathExecutor("a directory in PATH", "systemd cannot be queried")
     while not shell.exited.done():
         now = time.monotonic()
-        if now >= give_up_at:
+        if now >= deadline:
             return False
         deliveries = shell.node.worker.awaited_deliveries() if shell.node.worker is not None else {}
-        if deliveries and work is not None and work.supervisor.problem() is None:
-            give_up_at = max(give_up_at, now + STOP_MARGIN_S)
-            reporter.stopping(give_up_at - now + STOP_MARGIN_S)
-            if now >= log_at:
-                log_at = now + LOG_EVERY_S
-                log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
-        waits_for_tasks = deliveries or now < grace_ends_at
-        if now >= hurry_at and waits_for_tasks and await _is_shutdown_confirmed(systemctl):
-            shell.post_event(ev.StopHurried("the machine was shut down"))
+        if deliveries and runners is not None and runners.supervisor.problem() is None:
+            deadline = max(deadline, now + STOP_MARGIN_S)
+            reporter.stopping(deadline - now + STOP_MARGIN_S)
+            if now >= next_log_at:
+                next_log_at = now + LOG_INTERVAL_S
+                log(
+                    "info",
+                    "waiting for the files of tasks",
+                    tasks=len(deliveries),
+                    progress=_describe_deliveries(deliveries),
+                )
+        is_waiting_for_tasks = deliveries or now < grace_ends_at
+        if now >= hurry_at and is_waiting_for_tasks and await _is_shutdown_confirmed(systemctl):
+            shell.post_event(ev.StopForced("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True
 
 
-async def _is_shutdown_confirmed(systemctl: NamedPath) -> bool:
+async def _is_shutdown_confirmed(systemctl: PathExecutor) -> bool:
     """Run `is_machine_shutting_down` in a thread with a timeout. Return False on failure."""
     try:
         return await asyncio.wait_for(systemctl.run(is_machine_shutting_down), SYSTEMCTL_S_MAX)
@@ -74,7 +79,7 @@ def is_machine_shutting_down() -> bool:
     if (program := shutil.which("systemctl")) is None:
         return False
     try:
-        answer = subprocess.run(
+        result = subprocess.run(
             [program, "is-system-running"],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -84,10 +89,10 @@ def is_machine_shutting_down() -> bool:
         )
     except (OSError, subprocess.TimeoutExpired):
         return False
-    return answer.stdout.strip() == b"stopping"
+    return result.stdout.strip() == b"stopping"
 
 
-def _describe(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
+def _describe_deliveries(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
     """Format the progress of the first few deliveries for the log."""
-    named = list(deliveries.items())[:TASKS_NAMED_MAX]
-    return "; ".join(f"task {short_id(key.task_text)}: {progress.line}" for key, progress in named)
+    listed = list(deliveries.items())[:TASKS_LISTED_MAX]
+    return "; ".join(f"task {short_id(key.task_text)}: {progress.line}" for key, progress in listed)

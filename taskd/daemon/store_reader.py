@@ -14,10 +14,10 @@ from taskd.protocol.messages import Term
 from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
 from taskd.util.formats.problem import Problem
 
-LOOK_S = 0.5
+HEARTBEAT_POLL_S = 0.5
 FAILING_S = 5.0  # A database that cannot be read for longer is a problem.
-AGAIN_S = 0.2
-AT_ONCE_MAX = 4  # The store has one reader process, so more concurrency would only use more memory.
+RETRY_S = 0.2
+CONCURRENCY_MAX = 4  # The store has one reader process, so more concurrency would only use more memory.
 
 
 class StoreReader:
@@ -35,7 +35,7 @@ class StoreReader:
     async def run(self) -> None:
         """Serve queued reads until canceled."""
         async with asyncio.TaskGroup() as group:
-            for _ in range(AT_ONCE_MAX):
+            for _ in range(CONCURRENCY_MAX):
                 group.create_task(self._serve_reads())
 
     async def _serve_reads(self) -> None:
@@ -46,10 +46,10 @@ class StoreReader:
                 event = await self._read(read)
                 if self._store.is_shared and (
                     stored_term := (await self._store.exchange_heartbeat(None)).term
-                ) != term_of(self._node):
+                ) != leading_term(self._node):
                     self._post_event(ev.LeaderSeen(stored_term))  # Another leader's rows must not count as ours.
             except (StoreUnavailable, Overloaded):
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
                 self.enqueue(read)
                 continue
             except StoreError as error:
@@ -63,20 +63,20 @@ class StoreReader:
                 return ev.Reloaded(call, await store.load())
             case fx.ReadBacklog(call, after):
                 return ev.BacklogRead(call, *await store.backlog(after))
-            case fx.ReadLacking(call, version_vector, after):
-                return ev.RowsRead(call, *await store.lacking(version_vector, after))
+            case fx.ReadMissingRows(call, version_vector, after):
+                return ev.RowsRead(call, *await store.missing_rows(version_vector, after))
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, await store.rows(ids))
             case fx.ReadIds(call, after):
                 return ev.IdsRead(call, *await store.ids(after))
             case fx.ReadStates(call, ids):
                 return ev.StatesRead(call, await store.states(ids))
-            case fx.ReadEntries(call, array):
-                return ev.EntriesRead(call, *await store.entries(array))
-            case fx.ReadOld(call, before_utc, old_commits, after):
-                return ev.IdsRead(call, *await store.ended_before(before_utc, old_commits, after))
-            case fx.ReadNotable(call, notability, before):
-                return ev.NotableRead(call, *await store.notable(notability, before))
+            case fx.ReadArrayTaskCounts(call, array):
+                return ev.ArrayTaskCountsRead(call, *await store.array_task_counts(array))
+            case fx.ReadExpired(call, before_utc, old_commits, after):
+                return ev.IdsRead(call, *await store.finished_before(before_utc, old_commits, after))
+            case fx.ReadRetained(call, notability, before):
+                return ev.RetainedRead(call, *await store.retained(notability, before))
         raise TypeError(read)
 
 
@@ -94,20 +94,20 @@ class LeaderWatch:
 
         If this node leads, the same query writes its heartbeat.
         """
-        before: LeaderHeartbeat | None = None
+        previous: LeaderHeartbeat | None = None
         while True:
             try:
-                heartbeat = await self._store.exchange_heartbeat(term_of(self._node))
+                heartbeat = await self._store.exchange_heartbeat(leading_term(self._node))
             except (StoreUnavailable, StoreError):
                 if self._failing_since is None:
                     self._failing_since = monotonic()
                 self._post_event(ev.LeaderSeen(None))
             else:
                 self._failing_since = None
-                if heartbeat != before and heartbeat.term.epoch:  # Epoch 0: no scheduler has led yet.
-                    self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_copied))
-                before = heartbeat
-            await asyncio.sleep(LOOK_S)
+                if heartbeat != previous and heartbeat.term.epoch:  # Epoch 0: no scheduler has led yet.
+                    self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_replicated))
+                previous = heartbeat
+            await asyncio.sleep(HEARTBEAT_POLL_S)
 
     def problems(self) -> list[Problem]:
         """Report a shared database that has been unreadable for FAILING_S.
@@ -119,7 +119,7 @@ class LeaderWatch:
         return [Problem("database", "cannot read the shared database", "on that machine: taskd store check URL")]
 
 
-def term_of(node: Node) -> Term:
+def leading_term(node: Node) -> Term:
     """Return the term in which a node leads or is about to lead, or else NO_TERM."""
     assert node.scheduler is not None
     return node.scheduler.outbox.term

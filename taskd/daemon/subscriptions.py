@@ -22,12 +22,12 @@ WATCH_BYTES_MAX = 4 << 20  # Report bytes that a watch buffers. Further reports 
 # A reader with more unread events than this is disconnected when more arrive. A submission has at most 100,000 tasks,
 # and four events follow for each. Streams share unread events, at about 200 bytes each.
 UNREAD_MAX = 200_000
-PIECE_COST = 20  # Per-batch overhead in events, because many small batches use memory too.
+BATCH_COST = 20  # Per-batch overhead in events, because many small batches use memory too.
 # Events built per loop iteration, in under a millisecond. They fit in one part of a relayed response.
-SLICE = 200
-CLOSED_AT_ONCE = 5000  # Tasks that a watch releases per loop iteration.
+EVENTS_PER_READ = 200
+RELEASE_BATCH_SIZE = 5000  # Tasks that a watch releases per loop iteration.
 
-_KINDS = {state: f"task.{state.word}" for state in TaskState}
+_KINDS = {state: f"task.{state.display_name}" for state in TaskState}
 _KINDS[TaskState.OPEN] = "task.queued"  # When an array opens, none of its tasks has started.
 
 
@@ -42,7 +42,7 @@ class TaskWatch:
         self.as_sole_watcher: tuple[TaskWatch, ...] = (self,)
         self._subscriptions = subscriptions
         self._unfinished_ids: set[bytes] = set()
-        self._ended: list[Change] = []
+        self._finished: list[Change] = []
         self._report_bytes = 0  # total for the tasks in `_finished`
         self._waiter: asyncio.Future[None] | None = None
 
@@ -51,14 +51,14 @@ class TaskWatch:
         """The number of unfinished tasks."""
         return len(self._unfinished_ids)
 
-    def add_open(self, task_ids: list[bytes]) -> None:
+    def add_unfinished(self, task_ids: list[bytes]) -> None:
         """Wait for these tasks."""
         for task_id in task_ids:
             if task_id not in self._unfinished_ids:
                 self._unfinished_ids.add(task_id)
                 self._subscriptions.subscribe(task_id, self)
 
-    def add_ended(self, change: Change) -> None:
+    def add_finished(self, change: Change) -> None:
         """Report a task that had already finished, unless `on_finished` reported it in the meantime."""
         if change.id in self._unfinished_ids:
             self.drop([change.id])
@@ -69,7 +69,7 @@ class TaskWatch:
         self._report_bytes += len(change.report)
         if self._report_bytes > WATCH_BYTES_MAX:
             change = replace(change, report=b"", omitted_bytes=len(change.report))
-        self._ended.append(change)
+        self._finished.append(change)
 
     def drop(self, task_ids: list[bytes]) -> None:
         """Stop waiting for these tasks."""
@@ -77,7 +77,7 @@ class TaskWatch:
         for task_id in task_ids:
             self._subscriptions.unsubscribe(task_id, self)
 
-    def on_ended(self, change: Change) -> None:
+    def on_finished(self, change: Change) -> None:
         """Called by Subscriptions when a watched task finishes."""
         self._unfinished_ids.discard(change.id)
         self._buffer(change)
@@ -89,24 +89,24 @@ class TaskWatch:
 
         Returns an empty list on timeout, or once all tasks have been returned.
         """
-        if not self._ended and self._unfinished_ids and timeout_s > 0:
+        if not self._finished and self._unfinished_ids and timeout_s > 0:
             self._waiter = asyncio.get_running_loop().create_future()
             try:
-                await _wait(self._waiter, timeout_s)
+                await _wait_with_timeout(self._waiter, timeout_s)
             finally:
                 self._waiter = None
-        ended = self._ended
-        self._ended = []
+        finished = self._finished
+        self._finished = []
         self._report_bytes = 0
         if self._before_reporting is not None:
-            await self._before_reporting(ended)
-        return ended
+            await self._before_reporting(finished)
+        return finished
 
     def close(self) -> None:
         """Stop waiting."""
-        left = self._unfinished_ids
+        remaining = self._unfinished_ids
         self._unfinished_ids = set()
-        self._subscriptions.release(left, self)
+        self._subscriptions.release(remaining, self)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
@@ -114,7 +114,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-async def _wait(future: asyncio.Future[None], timeout_s: float) -> None:
+async def _wait_with_timeout(future: asyncio.Future[None], timeout_s: float) -> None:
     """Wait for the future, resolving it on timeout."""
     timer = asyncio.get_running_loop().call_later(timeout_s, _resolve, future)
     try:
@@ -126,42 +126,42 @@ async def _wait(future: asyncio.Future[None], timeout_s: float) -> None:
 class _EventStream:
     """One reader's event stream. It stores changes and builds events lazily, when they are read."""
 
-    def __init__(self, wanted: EventFilter) -> None:
-        self.wanted = wanted
+    def __init__(self, event_filter: EventFilter) -> None:
+        self.event_filter = event_filter
         self.wake = asyncio.Event()
         self.is_closed = False
-        self._pieces: deque[Iterator[Change | EventView]] = deque()
+        self._batches: deque[Iterator[Change | EventView]] = deque()
         self._unread = 0
 
-    def add(self, piece: Sequence[Change | EventView], at_utc: float) -> None:
+    def add(self, batch: Sequence[Change | EventView], at_utc: float) -> None:
         """Append a batch of changes from `at_utc`, or end the stream if its reader is too slow."""
         if self.is_closed:
             return
         if self._unread > UNREAD_MAX:
             self.is_closed = True
-            self._pieces.clear()
-            piece = [EventView(GAP, at_utc, detail="events are missing here, because this client reads too slowly")]
-        self._pieces.append(iter(piece))
-        self._unread += len(piece) + PIECE_COST
+            self._batches.clear()
+            batch = [EventView(GAP, at_utc, detail="events are missing here, because this client reads too slowly")]
+        self._batches.append(iter(batch))
+        self._unread += len(batch) + BATCH_COST
         self.wake.set()
 
     @property
     def has_unread(self) -> bool:
-        return bool(self._pieces)
+        return bool(self._batches)
 
     def read(self) -> list[EventView]:
         """Take up to EVENTS_PER_READ unread items, and return the events, if any, that pass the reader's filter."""
-        part = list(islice(self._pieces[0], SLICE))
-        self._unread -= len(part)
-        if len(part) < SLICE:
-            self._pieces.popleft()
-            self._unread -= PIECE_COST
+        items = list(islice(self._batches[0], EVENTS_PER_READ))
+        self._unread -= len(items)
+        if len(items) < EVENTS_PER_READ:
+            self._batches.popleft()
+            self._unread -= BATCH_COST
         events = []
-        for item in part:
+        for item in items:
             if isinstance(item, EventView):
                 events.append(item)
-            elif self.wanted.wants(_KINDS[item.state], item.id):
-                events.append(_event(item))
+            elif self.event_filter.matches(_KINDS[item.state], item.id):
+                events.append(_to_event(item))
         return events
 
 
@@ -189,7 +189,7 @@ class Subscriptions:
 
     def release(self, task_ids: set[bytes], watch: TaskWatch) -> None:
         """Unsubscribe a watch permanently and empty `task_ids`, spreading a large set over several loop iterations."""
-        for _ in range(min(len(task_ids), CLOSED_AT_ONCE)):
+        for _ in range(min(len(task_ids), RELEASE_BATCH_SIZE)):
             self.unsubscribe(task_ids.pop(), watch)
         if task_ids:
             asyncio.get_running_loop().call_soon(self.release, task_ids, watch)
@@ -204,7 +204,7 @@ class Subscriptions:
         for change in changes:
             if change.state >= SUCCEEDED:
                 for watch in self._watches.pop(change.id, ()):
-                    watch.on_ended(change)
+                    watch.on_finished(change)
 
     def announce(self, changes: list[Change]) -> None:
         """Forward changes to watches and streams."""
@@ -213,10 +213,10 @@ class Subscriptions:
         if self._streams:
             kinds = {_KINDS[state] for state in {change.state for change in changes}}
             # Results can be large, so streams do not store them.
-            piece = [replace(change, report=b"") if change.report else change for change in changes]
+            batch = [replace(change, report=b"") if change.report else change for change in changes]
             for stream in self._streams:
-                if any(map(stream.wanted.wants_kind, kinds)):
-                    stream.add(piece, changes[-1].at_utc)
+                if any(map(stream.event_filter.matches_kind, kinds)):
+                    stream.add(batch, changes[-1].at_utc)
 
     def announce_rows(self, rows: list[TaskRow]) -> None:
         """Forward rows that another scheduler decided."""
@@ -229,7 +229,7 @@ class Subscriptions:
     def announce_superseded(self, effect: Superseded, now_utc: float) -> None:
         """Notify the streams that a task's outcome was superseded."""
         if self._streams:
-            detail = f"{_words(effect.after)}; this replaces an earlier result: {_words(effect.before)}"
+            detail = f"{_state_label(effect.after)}; this replaces an earlier result: {_state_label(effect.before)}"
             self._publish(EventView("task.superseded", now_utc, id_text(effect.id), detail=detail), effect.id)
 
     def announce_node(self, effect: AnnounceNode, now_utc: float) -> None:
@@ -240,7 +240,7 @@ class Subscriptions:
 
     def _publish(self, event: EventView, task_id: bytes = b"") -> None:
         for stream in self._streams:
-            if stream.wanted.wants(event.kind, task_id):
+            if stream.event_filter.matches(event.kind, task_id):
                 stream.add([event], event.at)
 
     async def stream(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
@@ -278,7 +278,7 @@ class Subscriptions:
         waiter = asyncio.get_running_loop().create_future()
         self._leader_waiters.append(waiter)
         try:
-            await _wait(waiter, timeout_s)
+            await _wait_with_timeout(waiter, timeout_s)
         finally:
             if waiter in self._leader_waiters:
                 self._leader_waiters.remove(waiter)
@@ -293,10 +293,10 @@ class Subscriptions:
         self.leader_changed()
 
 
-def _words(state: TaskState) -> str:
-    return state.word.replace("_", " ")
+def _state_label(state: TaskState) -> str:
+    return state.display_name.replace("_", " ")
 
 
-def _event(change: Change) -> EventView:
+def _to_event(change: Change) -> EventView:
     worker = change.worker or None
     return EventView(_KINDS[change.state], change.at_utc, id_text(change.id), worker, change.reason, change.owner)

@@ -15,12 +15,12 @@ from taskd.api.service import (
     Watch,
 )
 from taskd.api.streams import close_stream
-from taskd.api.submit.dependencies import WHOLE_TASKS
+from taskd.api.submit.dependencies import ATOMIC_TASKS_MAX
 from taskd.api.task_views import change_of
-from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
+from taskd.api.time_slicing import SMALL_BATCH_ITEMS, FairShare, TimeSlicer
 from taskd.core import events as ev
 from taskd.core.effects import Change
-from taskd.core.tasks.arrays import is_entry
+from taskd.core.tasks.arrays import is_array_task
 from taskd.core.tasks.checkpoints import origin_line
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import ScheduledRun
@@ -30,10 +30,10 @@ from taskd.curves.queries import RecordedStream, SeriesQuery
 from taskd.daemon.curves import CURVES_PATH, CurveProcess
 from taskd.daemon.files import Files
 from taskd.daemon.relay import directories
-from taskd.daemon.relay.calls import Calls
-from taskd.daemon.relay.executors import ExecutorEnds
-from taskd.daemon.relay.outputs import output_request, read_answer
-from taskd.daemon.relay.queries import ask_node
+from taskd.daemon.relay.calls import PeerCalls
+from taskd.daemon.relay.executors import ExecutorShutdown
+from taskd.daemon.relay.outputs import output_request, read_output_response
+from taskd.daemon.relay.queries import query_node
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.machine_view import node_tasks
@@ -41,7 +41,7 @@ from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import DiskFull, NoLeader, Overloaded, Stopping, TooLarge, Unavailable
 from taskd.files.directory_query import DirectoryQuery
-from taskd.fileserver.blob_store import FREE_ADVICE
+from taskd.fileserver.blob_store import FREE_SPACE_ADVICE
 from taskd.protocol.messages import NO_PROGRESS, AttemptKey, CommitId, SignalTarget, TaskRow, id_text
 from taskd.scheduler.leader.arrays import progress_of
 from taskd.scheduler.leader.explain import WaitReason, explain, explain_ready
@@ -55,11 +55,11 @@ from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query, Store
 from taskd.store.usage import UsageQuery, UsageSlice
 
-ROWS_AT_ONCE = 200  # Rows held in memory. One row can have several MiB of params and output.
+ROW_BATCH_SIZE = 200  # Rows held in memory. One row can have several MiB of params and output.
 # A long list is written in batches of this size. Other users' tasks wait for one batch, on the leader and on its
 # standby.
-PART_TASKS = 500
-WRITTEN_TASKS = 1000  # Tasks being written concurrently, across all lists.
+BATCH_TASKS = 500
+WRITING_TASKS_MAX = 1000  # Tasks being written concurrently, across all lists.
 LONG_SETUP_S = 5.0  # A client waiting for a sweep is shown a task's setup once it takes this long.
 HELD_UP_CACHE_S = 1.0  # The scan reads all running tasks, so waiting clients share its result.
 
@@ -70,14 +70,14 @@ class DaemonTasks:
     def __init__(
         self,
         shell: Shell,
-        calls: Calls,
+        calls: PeerCalls,
         files: Files,
         views: ClusterViews,
         time_slicer: TimeSlicer,
         *,
-        executor_ends: ExecutorEnds,
+        executor_shutdown: ExecutorShutdown,
         curves: CurveProcess,
-        work: WorkerRunners | None,
+        runners: WorkerRunners | None,
     ) -> None:
         self._shell = shell
         self._held_up: dict[bytes, bytes] = {}
@@ -87,13 +87,13 @@ class DaemonTasks:
         self._files = files
         self._views = views
         self._time_slicer = time_slicer
-        self._executor_ends = executor_ends
+        self._executor_shutdown = executor_shutdown
         self._curves = curves
-        self._runners = work
-        self._write_quota = FairShare(WRITTEN_TASKS, PART_TASKS)
+        self._runners = runners
+        self._write_quota = FairShare(WRITING_TASKS_MAX, BATCH_TASKS)
         self._list_ids = itertools.count(1)
         # However many usage reports are running, a search waits for at most one slice.
-        self._usage_turn = asyncio.Lock()
+        self._usage_lock = asyncio.Lock()
 
     @property
     def _scheduler(self) -> Scheduler:
@@ -107,54 +107,58 @@ class DaemonTasks:
 
     async def protect_files(self, tasks: list[ev.NewTask], /) -> bool:
         """Protect these tasks' files from deletion, and return whether all are replicated to a second scheduler."""
-        return await self._files.deletion.keep_for(tasks)
+        return await self._files.deletion.protect_archives(tasks)
 
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        """Durably accept all new tasks, atomically for up to WHOLE_TASKS.
+        """Durably accept all new tasks, atomically for up to ATOMIC_TASKS_MAX.
 
         A longer list is written in batches, interleaved with other users' tasks. All validation happens before the
         first batch.
         """
-        has_copies = await self.protect_files(tasks)
-        if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
+        is_replicated = await self.protect_files(tasks)
+        if not is_replicated and self._scheduler.settings.min_replicas and not self._scheduler.is_below_min_replicas:
             raise Unavailable(
                 "new tasks are refused: no standby accepts a replica of their files, but min_replicas requires one"
             )
         receipt = await self._submit(tasks, run, may_use_reserve)
-        return receipt if has_copies else Receipt(receipt.known, "local")
+        return receipt if is_replicated else Receipt(receipt.known, "local")
 
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
         """Accept a short list immediately, a longer one under its owner's write quota, and a huge one in batches."""
-        if len(tasks) <= FEW or run is not None:
+        if len(tasks) <= SMALL_BATCH_ITEMS or run is not None:
             return await self._accept(tasks, may_use_reserve, run=run)
-        if len(tasks) <= WHOLE_TASKS:
+        if len(tasks) <= ATOMIC_TASKS_MAX:
             async with self._write_quota.hold(tasks[0].spec.owner, len(tasks)):
                 return await self._accept(tasks, may_use_reserve)
-        return await self._submit_in_parts(tasks, may_use_reserve)
+        return await self._submit_in_batches(tasks, may_use_reserve)
 
-    async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
+    async def _submit_in_batches(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
         """Accept a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
 
         Each batch carries the demand of the remaining ones, for which the leader reserves capacity. If a later batch
         still fails, the error states how many tasks were accepted.
         """
         owner = tasks[0].spec.owner
-        parts = [tasks[start : start + PART_TASKS] for start in range(0, len(tasks), PART_TASKS)]
-        demands, accepted = await self._demands(owner, parts)
-        rest = sum(demands, Demand(owner))
+        batches = [tasks[start : start + BATCH_TASKS] for start in range(0, len(tasks), BATCH_TASKS)]
+        demands, accepted = await self._demands(owner, batches)
+        remaining = sum(demands, Demand(owner))
         list_id = next(self._list_ids)
         known: set[bytes] = set()
         try:
-            for number, part in enumerate(parts):
-                rest = rest.without(demands[number])
-                async with self._write_quota.hold(owner, len(part)):
+            for index, batch in enumerate(batches):
+                remaining = remaining.without(demands[index])
+                async with self._write_quota.hold(owner, len(batch)):
                     receipt = await self._accept(
-                        part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
+                        batch,
+                        may_use_reserve,
+                        remaining=remaining if remaining.tasks else None,
+                        list_id=list_id,
+                        is_first=not index,
                     )
                 known |= receipt.known
-                accepted = max(accepted, number * PART_TASKS + len(part))
+                accepted = max(accepted, index * BATCH_TASKS + len(batch))
         except Stopping:
             raise  # The list is resent to the next leader.
         except (Overloaded, DiskFull, Unavailable, TooLarge) as error:
@@ -165,7 +169,7 @@ class DaemonTasks:
             self._shell.post_event(ev.ListEnded(list_id))
         return Receipt(known, receipt.durability)  # If the last batch is replicated, so are all earlier ones.
 
-    async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
+    async def _demands(self, owner: str, batches: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
         """Return each batch's demand against the leader's limits, and how many leading tasks are already stored.
 
         Tasks are already stored when a list is resent. They do not count against the limits.
@@ -173,11 +177,11 @@ class DaemonTasks:
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
-        for number, part in enumerate(parts):
-            found = await self.stored_ids(part)
-            if accepted == number * PART_TASKS:  # All earlier batches are fully stored.
-                accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
-            demand = demand_of(owner, [task.spec for task in part if task.id not in found])
+        for index, batch in enumerate(batches):
+            stored = await self.stored_ids(batch)
+            if accepted == index * BATCH_TASKS:  # All earlier batches are fully stored.
+                accepted += next((position for position, task in enumerate(batch) if task.id not in stored), len(batch))
+            demand = demand_of(owner, [task.spec for task in batch if task.id not in stored])
             # Each scheduling class is listed once. Beyond CLASSES_MAX the list is rejected anyway.
             new_classes = (
                 demand.scheduling_classes - scheduling_classes
@@ -195,7 +199,7 @@ class DaemonTasks:
         may_use_reserve: bool,
         *,
         run: ScheduledRun | None = None,
-        rest: Demand | None = None,
+        remaining: Demand | None = None,
         list_id: int = 0,
         is_first: bool = True,
     ) -> Receipt:
@@ -210,19 +214,21 @@ class DaemonTasks:
             known = await self.stored_ids(tasks)
             if shell.term != term:
                 raise NoLeader()  # `known` is missing tasks that another leader accepted meanwhile.
-            new = [task for task in tasks if task.id not in known] if known else tasks
+            new_tasks = [task for task in tasks if task.id not in known] if known else tasks
             shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
-            if is_first and (new or rest is not None):
-                if shell.is_store_away:
+            if is_first and (new_tasks or remaining is not None):
+                if shell.is_store_unreachable:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 # `taskd exec` is a way to free space, so it is accepted for as long as the database can be written.
                 is_exec = all(task.spec.exec_of is not None for task in tasks)
-                if self._views.disk_full and (shell.lacks_room or not is_exec):
+                if self._views.disk_full and (shell.is_waiting_for_space or not is_exec):
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough space")
             # Call the node even if all tasks are known, because recent ones may not be replicated yet.
-            answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
-        known.update(answered.value)
-        durability = answered.durability or self._scheduler.durability
+            result = await shell.call(
+                lambda call: ev.Submitted(call, new_tasks, remaining, run, list_id, may_use_reserve)
+            )
+        known.update(result.value)
+        durability = result.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")
 
     async def stored_ids(self, tasks: list[ev.NewTask]) -> set[bytes]:
@@ -234,34 +240,36 @@ class DaemonTasks:
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
-        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id, user))).value
-        return found
+        task_ids: list[bytes] = (
+            await self._shell.call(lambda call: ev.CancelRequested(call, ids, is_by_id, user))
+        ).value
+        return task_ids
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
         """Ask workers to preempt these attempts. Return the IDs of the tasks whose worker was reached."""
-        reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
+        reached: list[bytes] = (await self._shell.call(lambda call: ev.RequeueRequested(call, keys))).value
         return reached
 
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         reached: list[bytes] = (
-            await self._shell.ask(lambda call: ev.SignalRequested(call, keys, number, target))
+            await self._shell.call(lambda call: ev.SignalRequested(call, keys, number, target))
         ).value
         return reached
 
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         """Ask the worker of a running attempt to connect it to a stream. False if the worker is not connected."""
-        return bool((await self._shell.ask(lambda call: ev.EnterRequested(call, key, stream))).value)
+        return bool((await self._shell.call(lambda call: ev.EnterRequested(call, key, stream))).value)
 
-    async def ask_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
+    async def query_directories(self, worker: int, query: DirectoryQuery, /) -> bytes:
         if worker == self._node.info.node_id and self._runners is not None:
-            return await self._runners.directories.answer(query)
-        return await directories.ask(self._calls, worker, query)
+            return await self._runners.directories.handle(query)
+        return await directories.query_worker(self._calls, worker, query)
 
     async def stored_series(self, worker: int, query: SeriesQuery, /) -> bytes:
         """Return the curves from output stored on a worker, as msgpack."""
         if worker == self._node.info.node_id:
             return await self._curves.read_attempt(query)
-        return await ask_node(self._calls, worker, CURVES_PATH, query)
+        return await query_node(self._calls, worker, CURVES_PATH, query)
 
     async def recorded_series(self, stream: RecordedStream, points_max: int, /) -> bytes:
         """Return the curves from output embedded in a task's report, as msgpack."""
@@ -286,10 +294,10 @@ class DaemonTasks:
         if task is None or user not in ("", task.spec.owner):
             return None
         leader = self._scheduler.leader
-        problem = leader.lifecycle.copy_problem(task) if leader is not None else ""
+        problem = leader.lifecycle.snapshot_problem(task) if leader is not None else ""
         progress = task.progress or NO_PROGRESS
         if progress.is_store_full:
-            problem = f"its results are waiting for space in the file store. {FREE_ADVICE}"
+            problem = f"its results are waiting for space in the file store. {FREE_SPACE_ADVICE}"
         origin = origin_line(task.record.attempts[-1]) if task.key is not None else ""
         if not (progress.line or progress.phase or problem or origin):
             return None
@@ -301,7 +309,7 @@ class DaemonTasks:
             return ""
         return task.progress.archive
 
-    def held_up(self) -> dict[bytes, bytes]:
+    def delayed_tasks(self) -> dict[bytes, bytes]:
         """Return the tasks that cannot store their files or have a slow setup, with their arrays. Cached briefly."""
         if monotonic() >= self._held_up_at + HELD_UP_CACHE_S:
             self._held_up_at = monotonic()
@@ -311,20 +319,22 @@ class DaemonTasks:
     def _find_held_up(self) -> dict[bytes, bytes]:
         """Map the ID of each task that cannot store its files or has a slow setup to its array's ID, or to b""."""
         leader = self._scheduler.leader
-        tasks = leader.lifecycle.with_copy_problems() if leader is not None else []
+        tasks = leader.lifecycle.tasks_with_snapshot_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())
         tasks += [task for task in deliveries if task.progress is not None and task.progress.is_store_full]
-        long_ago_utc = self._shell.utc() - LONG_SETUP_S
-        at_work = (task for worker in self._scheduler.registry if worker.is_connected for task in worker.at_work)
-        for task in at_work:
+        cutoff_utc = self._shell.utc() - LONG_SETUP_S
+        active_tasks = (
+            task for worker in self._scheduler.registry if worker.is_connected for task in worker.active_tasks
+        )
+        for task in active_tasks:
             is_in_setup = task.progress is not None and task.progress.is_setup
-            if is_in_setup and task.changed_s < long_ago_utc:
+            if is_in_setup and task.changed_s < cutoff_utc:
                 tasks.append(task)
-        return {task.id: task.spec.entry.array if task.spec.entry is not None else b"" for task in tasks}
+        return {task.id: task.spec.array_task.array if task.spec.array_task is not None else b"" for task in tasks}
 
     async def count(self, array: TaskRow) -> dict[str, int]:
         """Return an array's task counts: from memory while the array is open, and otherwise from the database."""
-        states, _ = await self._store.entries(array.id)
+        states, _ = await self._store.array_task_counts(array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
         return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
 
@@ -336,13 +346,13 @@ class DaemonTasks:
 
         The watch subscribes before the database is read, so that no completion is missed.
         """
-        watch = TaskWatch(self._shell.subscriptions, self._await_copies)
+        watch = TaskWatch(self._shell.subscriptions, self._wait_for_replication)
         try:
-            parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            unsure = await self._time_slicer.each(lambda part: self._subscribe(watch, part), parts)
-            left = [task_id for part in unsure for task_id in part]
-            for start in range(0, len(left), ROWS_AT_ONCE):
-                await self._add_stored_ends(watch, left[start : start + ROWS_AT_ONCE])
+            batches = [ids[start : start + SMALL_BATCH_ITEMS] for start in range(0, len(ids), SMALL_BATCH_ITEMS)]
+            uncached_batches = await self._time_slicer.each(lambda batch: self._subscribe(watch, batch), batches)
+            uncached = [task_id for batch in uncached_batches for task_id in batch]
+            for start in range(0, len(uncached), ROW_BATCH_SIZE):
+                await self._add_finished_from_store(watch, uncached[start : start + ROW_BATCH_SIZE])
                 await asyncio.sleep(0)
         except BaseException:
             watch.close()
@@ -351,7 +361,7 @@ class DaemonTasks:
 
     def _subscribe(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
         """Watch these tasks, and return the IDs of those that may have already finished or may not exist."""
-        watch.add_open(ids)
+        watch.add_unfinished(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
         not_in_memory = []
@@ -360,7 +370,7 @@ class DaemonTasks:
                 not_in_memory.append(task_id)
         return not_in_memory
 
-    async def _add_stored_ends(self, watch: TaskWatch, ids: list[bytes]) -> None:
+    async def _add_finished_from_store(self, watch: TaskWatch, ids: list[bytes]) -> None:
         """Read these tasks from the database, pass the finished ones to the watch, and drop unknown IDs from it.
 
         A task that finishes during the read reaches the watch through its subscription.
@@ -369,14 +379,14 @@ class DaemonTasks:
             rows = await self._store.rows(ids)
         for row in rows:
             if TaskState(row.state).is_final:
-                watch.add_ended(change_of(row))
+                watch.add_finished(change_of(row))
         if len(rows) < len(ids):
             without_row = set(ids) - {row.id for row in rows}
-            watch.drop([task_id for task_id in without_row if not self._may_get_row(task_id)])
+            watch.drop([task_id for task_id in without_row if not self._can_still_get_row(task_id)])
 
-    def _may_get_row(self, task_id: bytes) -> bool:
+    def _can_still_get_row(self, task_id: bytes) -> bool:
         """Whether a task without a row may still exist: it is an unmaterialized array task, or is being written."""
-        if is_entry(task_id):
+        if is_array_task(task_id):
             return True  # It may be unmaterialized, which the caller has checked.
         return self._scheduler.outbox.is_outdated(task_id, None)
 
@@ -384,10 +394,10 @@ class DaemonTasks:
         """Whether a result in this commit may still be replaced, because another scheduler may not have the commit."""
         return self._scheduler.is_provisional(commit_id)
 
-    async def _await_copies(self, changes: list[Change]) -> None:
+    async def _wait_for_replication(self, changes: list[Change]) -> None:
         """Wait briefly until all in-sync standbys have these results, so that they are not provisional."""
-        if any(map(self._scheduler.is_being_copied, {change.commit_id for change in changes})):
-            await self._shell.ask(ev.CopiesAwaited)
+        if any(map(self._scheduler.is_being_replicated, {change.commit_id for change in changes})):
+            await self._shell.call(ev.ReplicationAwaited)
 
     def running_on(self, node_id: int) -> list[NodeTask]:
         worker = self._scheduler.registry.get(node_id)
@@ -412,28 +422,30 @@ class DaemonTasks:
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
         """Yield an attempt's output as (offset, bytes), from this node or from the worker that has it."""
-        is_here = worker == self._node.info.node_id
+        is_local = worker == self._node.info.node_id
         try:
-            if is_here and self._runners is not None:
+            if is_local and self._runners is not None:
                 source = self._runners.read_output(id, attempt, stream, offset, follow)
             else:
-                source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
+                source = read_output_response(
+                    await self._calls.send(worker, output_request(id, attempt, stream, offset, follow))
+                )
             try:
                 async for chunk in source:
                     yield chunk
             finally:
                 await close_stream(source)
         except Unavailable as error:
-            if not is_here:
+            if not is_local:
                 error.details["node"] = self._views.node_name(worker)
             raise
 
     async def end_executor(self, executor_id: str) -> None:
         workers = [peer.node.node_id for peer in self._shell.mesh.peers() if "worker" in peer.node.roles]
-        await self._executor_ends.end(executor_id, workers)
+        await self._executor_shutdown.stop_processes(executor_id, workers)
 
-    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
-        return self._shell.subscriptions.stream(wanted)
+    def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
+        return self._shell.subscriptions.stream(event_filter)
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return await self._store.rows(ids)
@@ -441,8 +453,8 @@ class DaemonTasks:
     async def states(self, ids: list[bytes]) -> dict[bytes, int]:
         return await self._store.states(ids)
 
-    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
-        return await self._store.ending_in(suffix, limit)
+    async def ids_with_suffix(self, suffix: str, limit: int) -> list[bytes]:
+        return await self._store.ids_with_suffix(suffix, limit)
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         """Return the IDs of the Slurm jobs with this number."""
@@ -452,7 +464,7 @@ class DaemonTasks:
         """Sum the resource usage of the next slice of tasks. Reports are serialized so that other reads are not
         starved.
         """
-        async with self._usage_turn:
+        async with self._usage_lock:
             return await self._store.usage(query, after)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
@@ -464,9 +476,11 @@ class DaemonTasks:
         return await self._store.list(query)
 
 
-def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
+def _explanation(task_id: str, state: TaskState, reason: WaitReason) -> Explanation:
     nodes = [
-        NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected, fit.runs_as_owner)
-        for fit in why.fits
+        NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.reason, fit.is_connected, fit.runs_as_owner)
+        for fit in reason.fits
     ]
-    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_utc, nodes)
+    return Explanation(
+        task_id, state.display_name, reason.reason, reason.text, reason.position, reason.until_utc, nodes
+    )

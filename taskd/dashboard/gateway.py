@@ -22,7 +22,7 @@ from taskd.client.async_transport import AsyncTransport
 from taskd.client.files.task_files import TaskFiles
 from taskd.dashboard.returned_files import ReturnedArchive, ReturnedArchives, ReturnedFile
 from taskd.dashboard.session import BrowserSession
-from taskd.dashboard.socket_owner import user_name, user_of
+from taskd.dashboard.socket_owner import peer_uid, user_name
 from taskd.errors import (
     Conflict,
     Forbidden,
@@ -38,7 +38,7 @@ from taskd.transport.http_connection import HttpConnection, error_document
 HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"
 PICTURE_BYTES_MAX = 10 << 20  # The page loads pictures automatically, and a task can enlarge one after it was listed.
-CLOSE_S = 0.1  # Time for in-flight responses to complete at shutdown.
+SHUTDOWN_GRACE_S = 0.1  # Time for in-flight responses to complete at shutdown.
 
 # Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
 _LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
@@ -58,8 +58,8 @@ _HEADERS = {
     "X-Frame-Options": "DENY",
 }
 # Allowlists of forwarded headers. All others are dropped, most importantly the browser's secret.
-_TO_DAEMON = ("Accept", "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key")
-_TO_BROWSER = ("Allow", "Content-Type", "Retry-After")
+_REQUEST_HEADERS_ALLOWED = ("Accept", "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key")
+_RESPONSE_HEADERS_ALLOWED = ("Allow", "Content-Type", "Retry-After")
 
 
 class Misdirected(TaskdError):
@@ -79,10 +79,10 @@ class BadGateway(TaskdError):
 class Gateway:
     """Serves browsers on a loopback port. `log` prints a line for the user."""
 
-    def __init__(self, daemon: AsyncTransport, files: TaskFiles, say: Callable[[str], None], ui: Path = UI) -> None:
+    def __init__(self, daemon: AsyncTransport, files: TaskFiles, log: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
         self._archives = ReturnedArchives(files)
-        self._log = say
+        self._log = log
         # Files are looked up in a table, which rules out path traversal.
         self._static_files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
         self._session = BrowserSession()
@@ -96,10 +96,12 @@ class Gateway:
         """Start serving, on any free port if `port` is 0. Raises TaskdError if the port cannot be used."""
         loop = asyncio.get_running_loop()
         try:
-            self._listener = await loop.create_server(partial(_OwnConnection, self._http, self._admits), HOST, port)
+            self._listener = await loop.create_server(
+                partial(_RestrictedConnection, self._http, self._is_allowed_peer), HOST, port
+            )
         except OSError as error:
-            why = "in use" if error.errno == EADDRINUSE else os.strerror(error.errno or 0).lower()
-            raise TaskdError(f"port {port} cannot be used ({why}). For a free one: taskd dashboard") from None
+            reason = "in use" if error.errno == EADDRINUSE else os.strerror(error.errno or 0).lower()
+            raise TaskdError(f"port {port} cannot be used ({reason}). For a free one: taskd dashboard") from None
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def new_address(self) -> str:
@@ -110,17 +112,17 @@ class Gateway:
         """Close all connections."""
         if self._listener is not None:
             self._listener.close()
-            await self._http.shutdown(CLOSE_S)
+            await self._http.shutdown(SHUTDOWN_GRACE_S)
         await self._daemon.close()
 
     # -- Access control ------------------------------------------------------------------------------------------------
 
-    def _admits(self, transport: asyncio.BaseTransport) -> bool:
+    def _is_allowed_peer(self, transport: asyncio.BaseTransport) -> bool:
         """Whether a new connection comes from this user or root."""
         remote = transport.get_extra_info("peername")
         local = transport.get_extra_info("sockname")
         try:
-            user = user_of(remote, local) if remote and local else None
+            user = peer_uid(remote, local) if remote and local else None
         except OSError as error:
             self._log_once(f"refused a connection, because the kernel cannot identify its user ({error.strerror})")
             return False
@@ -134,7 +136,7 @@ class Gateway:
             self._logged_messages.add(line)
             self._log(line)
 
-    def _check_page(self, request: web.BaseRequest) -> None:
+    def _check_origin(self, request: web.BaseRequest) -> None:
         """Reject cross-origin requests, and host names that merely resolve to this machine (DNS rebinding)."""
         headers = request.headers
         host = ",".join(headers.getall("Host", ()))
@@ -142,8 +144,8 @@ class Gateway:
             raise Misdirected(f"open http://{HOST}:{self.port}/ instead, or the local port of `ssh -L` on {HOST}")
         # A link to the dashboard may come from anywhere, such as a browser-based terminal.
         is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
-        is_own = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
-        if not is_own or headers.get("Origin", f"http://{host}") != f"http://{host}":
+        is_same_origin = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link
+        if not is_same_origin or headers.get("Origin", f"http://{host}") != f"http://{host}":
             raise Forbidden("this request came from another page")
 
     def _check_secret(self, request: web.BaseRequest) -> None:
@@ -154,18 +156,18 @@ class Gateway:
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
-            self._check_page(request)
+            self._check_origin(request)
             if request.raw_path.startswith("/v1/"):
                 return await self._proxy_to_daemon(request)
             if path := _FILES_PATH.fullmatch(request.path):
-                return await self._returned_files(request, path["task"], path["place"])
+                return await self._serve_task_files(request, path["task"], path["place"])
             if request.path == "/session":
-                return await self._begin_session(request)
-            return self._page(request)
+                return await self._start_session(request)
+            return self._serve_static(request)
         except TaskdError as error:
-            return _error(error)
+            return _error_response(error)
 
-    def _page(self, request: web.BaseRequest) -> web.StreamResponse:
+    def _serve_static(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method not in ("GET", "HEAD"):
             raise MethodNotAllowed()
         file = self._static_files.get("/index.html" if request.path == "/" else request.path)
@@ -173,7 +175,7 @@ class Gateway:
             raise NotFound("there is no such page")
         return web.FileResponse(file, headers=_HEADERS)
 
-    async def _begin_session(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _start_session(self, request: web.BaseRequest) -> web.StreamResponse:
         """Exchange a code for the secret."""
         if request.method != "POST":
             raise MethodNotAllowed()
@@ -183,12 +185,15 @@ class Gateway:
             raise InvalidRequest('send {"code": "..."}', field="code") from None
         secret = self._session.exchange(str(code), _now())
         if secret is None:
-            if not self._session.has_code(_now()):  # Only this user can connect, so no other user can trigger this.
+            # Only this user can connect, so no other user can trigger this.
+            if not self._session.has_valid_code(_now()):
                 self._log(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
             raise Unauthorized("this address no longer works; `taskd dashboard` printed a new one")
-        return _json({"secret": secret})
+        return _json_response({"secret": secret})
 
-    async def _returned_files(self, request: web.BaseRequest, task_id: str, place: str | None) -> web.StreamResponse:
+    async def _serve_task_files(
+        self, request: web.BaseRequest, task_id: str, selector: str | None
+    ) -> web.StreamResponse:
         """Serve a task's files.
 
         Without `selector`, list the returned files. A number selects the file with that index in the list. "left"
@@ -200,58 +205,60 @@ class Gateway:
         if request.method != "GET":
             raise MethodNotAllowed()
         try:
-            if place == "left":
+            if selector == "left":
                 bytes_max = PICTURE_BYTES_MAX if "picture" in request.query else math.inf
-                archive = await self._archives.of_left_file(task_id, request.query.get("name", ""), bytes_max)
+                archive = await self._archives.get_leftover_file(task_id, request.query.get("name", ""), bytes_max)
                 return await _send_file(request, archive, archive.files[0])
-            archive = await self._archives.of(task_id)
+            archive = await self._archives.get(task_id)
         except TaskdError as error:
             if error.status == Unauthorized.status:
                 raise BadGateway() from None
             raise
-        if place is None:
+        if selector is None:
             files = [{"name": file.name, "bytes": file.bytes} for file in archive.files]
-            return _json({"archive": archive.name, "count": archive.count, "files": files})
-        if request.query.get("archive") != archive.name or int(place) >= len(archive.files):
+            return _json_response({"archive": archive.name, "count": archive.count, "files": files})
+        if request.query.get("archive") != archive.name or int(selector) >= len(archive.files):
             raise Conflict("the task has returned different files since: reload the page")
-        return await _send_file(request, archive, archive.files[int(place)])
+        return await _send_file(request, archive, archive.files[int(selector)])
 
     async def _proxy_to_daemon(self, request: web.BaseRequest) -> web.StreamResponse:
         """Forward a request to the daemon and stream its response to the browser."""
         self._check_secret(request)
-        headers = {name: request.headers[name] for name in _TO_DAEMON if name in request.headers}
+        headers = {name: request.headers[name] for name in _REQUEST_HEADERS_ALLOWED if name in request.headers}
         body = request.content if request.body_exists else None
         try:
-            answer = await self._daemon.forward(request.method, request.raw_path, headers, body)
+            upstream = await self._daemon.forward(request.method, request.raw_path, headers, body)
         except OSError as error:
             raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it is not responding'}") from error
         try:
             # The daemon rejected the token of the access file. After a 401, the page would assume that its own secret
             # is wrong.
-            if answer.status == Unauthorized.status:
+            if upstream.status == Unauthorized.status:
                 raise BadGateway()
-            kept = {name: answer.headers[name] for name in _TO_BROWSER if name in answer.headers}
-            out = web.StreamResponse(status=answer.status, headers={**_HEADERS, **kept})
-            await out.prepare(request)
-            async for part in answer.content.iter_any():
-                await out.write(part)  # Propagates backpressure to the daemon.
-            await out.write_eof()
+            response_headers = {
+                name: upstream.headers[name] for name in _RESPONSE_HEADERS_ALLOWED if name in upstream.headers
+            }
+            response = web.StreamResponse(status=upstream.status, headers={**_HEADERS, **response_headers})
+            await response.prepare(request)
+            async for chunk in upstream.content.iter_any():
+                await response.write(chunk)  # Propagates backpressure to the daemon.
+            await response.write_eof()
         except ClientError as error:
             raise ConnectionResetError("the daemon closed the connection") from error  # The browser sees this, too.
         finally:
-            answer.close()
-        return out
+            upstream.close()
+        return response
 
 
-class _OwnConnection(HttpConnection):
+class _RestrictedConnection(HttpConnection):
     """A connection that is aborted before any data is read if its user is not allowed."""
 
-    def __init__(self, http: web.Server, admits: Callable[[asyncio.BaseTransport], bool]) -> None:
+    def __init__(self, http: web.Server, is_allowed_peer: Callable[[asyncio.BaseTransport], bool]) -> None:
         super().__init__(http)
-        self._admits = admits
+        self._is_allowed_peer = is_allowed_peer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if self._admits(transport):
+        if self._is_allowed_peer(transport):
             super().connection_made(transport)
         elif isinstance(transport, asyncio.Transport):
             transport.abort()
@@ -262,25 +269,25 @@ class _OwnConnection(HttpConnection):
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
         """Return an error response with the dashboard's headers."""
-        return _error(error)
+        return _error_response(error)
 
 
 async def _send_file(request: web.BaseRequest, archive: ReturnedArchive, file: ReturnedFile) -> web.StreamResponse:
-    out = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
-    out.content_type = "application/octet-stream"
-    out.content_length = file.bytes
-    await out.prepare(request)
-    async for part in archive.content(file):
-        await out.write(part)
-    await out.write_eof()
-    return out
+    response = web.StreamResponse(headers={**_HEADERS, "Content-Disposition": "attachment"})
+    response.content_type = "application/octet-stream"
+    response.content_length = file.bytes
+    await response.prepare(request)
+    async for chunk in archive.content(file):
+        await response.write(chunk)
+    await response.write_eof()
+    return response
 
 
-def _error(error: TaskdError) -> web.Response:
-    return _json(error_document(error), error.status)
+def _error_response(error: TaskdError) -> web.Response:
+    return _json_response(error_document(error), error.status)
 
 
-def _json(document: object, status: int = 200) -> web.Response:
+def _json_response(document: object, status: int = 200) -> web.Response:
     return web.json_response(document, status=status, headers=_HEADERS)
 
 

@@ -16,20 +16,20 @@ from weakref import finalize
 import msgspec
 
 from taskd.client import endpoints
-from taskd.client.answers import decode_result
 from taskd.client.arrays import is_array
-from taskd.client.files.fetched_files import NOT_OWN
+from taskd.client.files.fetched_files import NOT_OWNER_MESSAGE
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.responses import decode_result
 from taskd.errors import Forbidden, NotFound, TaskdError, TooLarge
 from taskd.files.archive import decompress, read_headers
 from taskd.files.results import result_name
 from taskd.schema.directories import PackedFiles
 from taskd.schema.tasks import FilesView
-from taskd.util.formats.placeholders import as_pattern
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.formats.placeholders import escape_glob
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 LISTED_MAX = 1000
-PART_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 class ReturnedFile(NamedTuple):
@@ -50,7 +50,7 @@ class ReturnedArchive:
         self.file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `finalize`
         finalize(self, self.file.close)
 
-    def index(self) -> None:
+    def build_index(self) -> None:
         """Scan the archive and populate `files` and `count`. Raises ProtocolError."""
         self.file.seek(0)
         for header in read_headers(self.file):
@@ -61,8 +61,8 @@ class ReturnedArchive:
 
     async def content(self, file: ReturnedFile) -> AsyncIterator[bytes]:
         """Yield the contents of one of `files`."""
-        for start in range(0, file.bytes, PART_BYTES):
-            size = min(PART_BYTES, file.bytes - start)
+        for start in range(0, file.bytes, CHUNK_BYTES):
+            size = min(CHUNK_BYTES, file.bytes - start)
             yield await asyncio.to_thread(os.pread, self.file.fileno(), size, file.offset + start)
 
 
@@ -74,37 +74,37 @@ class ReturnedArchives:
         self._lock = threading.Lock()
         self._cached_archive: ReturnedArchive | None = None
 
-    async def of(self, task_id: str) -> ReturnedArchive:
+    async def get(self, task_id: str) -> ReturnedArchive:
         """Return a task's result archive. Raises NotFound, Forbidden, or another TaskdError if the download fails."""
-        return await _in_thread(lambda: self._cached_or_downloaded(task_id))
+        return await _in_thread(lambda: self._get_or_download(task_id))
 
-    async def of_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+    async def get_leftover_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
         """Return an archive with one file from the task's current directory. Raises TooLarge and the errors of
         `get`.
         """
-        return await _in_thread(lambda: self._download_left_file(task_id, name, bytes_max))
+        return await _in_thread(lambda: self._download_leftover_file(task_id, name, bytes_max))
 
-    def _download_left_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
+    def _download_leftover_file(self, task_id: str, name: str, bytes_max: float) -> ReturnedArchive:
         """Have the worker pack one file from the task's directory, and download that archive. Blocking."""
         api = self._files.api
-        pattern = "?".join(map(as_pattern, name.split("?")))  # In a listing, `?` stands for a non-UTF-8 byte.
+        pattern = "?".join(map(escape_glob, name.split("?")))  # In a listing, `?` stands for a non-UTF-8 byte.
         packed = msgspec.json.decode(api.request(endpoints.pack_directory(task_id, [pattern], None)), type=PackedFiles)
         archive = ReturnedArchive("")
         if packed.stream is not None:
             with api.open(endpoints.packed_stream(packed.stream)) as stream:
-                while part := stream.read():
-                    archive.file.write(part)
+                while chunk := stream.read():
+                    archive.file.write(chunk)
                     if archive.file.tell() > bytes_max:
                         raise TooLarge(f"{name} has grown too large to be shown")
         elif packed.data is not None:
             archive.file.write(decompress(packed.data))
         if archive.file.tell():
-            archive.index()
+            archive.build_index()
         if archive.count != 1:
             raise NotFound("; ".join(packed.warnings) or f"the task's directory no longer has this file: {name}")
         return archive
 
-    def _cached_or_downloaded(self, task_id: str) -> ReturnedArchive:
+    def _get_or_download(self, task_id: str) -> ReturnedArchive:
         """Return a task's result archive, downloading it unless it is cached. Blocking."""
         with self._lock:
             call = endpoints.results(task_id)
@@ -112,7 +112,7 @@ class ReturnedArchives:
             if returned is None:
                 raise NotFound("this task has returned no files")
             if not returned.name:
-                raise Forbidden(NOT_OWN)
+                raise Forbidden(NOT_OWNER_MESSAGE)
             if self._cached_archive is None or self._cached_archive.name != returned.name:
                 self._cached_archive = None
                 self._cached_archive = self._download(returned)
@@ -124,13 +124,13 @@ class ReturnedArchives:
             archive.file.write(decompress(returned.data))
         else:
             self._files.get(returned.name, returned.bytes, archive.file)
-        archive.index()
+        archive.build_index()
         return archive
 
 
 async def _in_thread(download: Callable[[], ReturnedArchive]) -> ReturnedArchive:
     try:
-        return await asyncio.wrap_future(in_own_thread(download))
+        return await asyncio.wrap_future(run_in_new_thread(download))
     except OSError as error:
         raise TaskdError(
             f"the files cannot be stored in {tempfile.gettempdir()}: {error.strerror or error}",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from hmac import compare_digest
 from secrets import token_urlsafe
 
-CODE_S = 60.0  # Long enough for a browser to start on a busy machine.
+CODE_TTL_S = 60.0  # Long enough for a browser to start on a busy machine.
 
 
 class BrowserSession:
@@ -23,24 +23,24 @@ class BrowserSession:
     def new_code(self, now: float) -> str:
         """Generate a login code, invalidating any earlier one."""
         self._code = token_urlsafe(32)
-        self._code_expires_at = now + CODE_S
+        self._code_expires_at = now + CODE_TTL_S
         return self._code
 
-    def has_code(self, now: float) -> bool:
+    def has_valid_code(self, now: float) -> bool:
         return bool(self._code) and now < self._code_expires_at
 
     def exchange(self, code: str, now: float) -> str | None:
         """Consume a valid code and return the secret. Return None for an invalid code."""
-        if not self.has_code(now) or not _is_equal(code, self._code):
+        if not self.has_valid_code(now) or not _constant_time_equal(code, self._code):
             return None
         self._code = ""
         return self._secret
 
     def accepts(self, authorization: str) -> bool:
         """Whether an Authorization header contains the secret."""
-        return _is_equal(authorization, f"Bearer {self._secret}")
+        return _constant_time_equal(authorization, f"Bearer {self._secret}")
 
 
-def _is_equal(given: str, expected: str) -> bool:
+def _constant_time_equal(given: str, expected: str) -> bool:
     """Compare in constant time to prevent timing attacks."""
     return compare_digest(given.encode(errors="replace"), expected.encode())

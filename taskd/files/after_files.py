@@ -13,12 +13,12 @@ from collections.abc import Callable
 from typing import BinaryIO, NamedTuple
 
 DIRECTORY = "inputs"  # relative to the task's working directory
-PART_BYTES = 1 << 20
+COPY_CHUNK_BYTES = 1 << 20
 NAME_BYTES_MAX = 255  # Linux's limit for a directory name.
 SHORT_ID_CHARS = 8
 
 
-class EarlierTask(NamedTuple):
+class UpstreamArchives(NamedTuple):
     """The offsets of one upstream task's archives in the combined file."""
 
     directory: str
@@ -27,13 +27,13 @@ class EarlierTask(NamedTuple):
     sent_starts: dict[str, int]  # by archive name
 
 
-def directory_of(task_id: str, name: str, number: int | None) -> str:
+def input_directory_name(task_id: str, name: str, index: int | None) -> str:
     """Return the subdirectory of DIRECTORY that receives an upstream task's files.
 
     This is the task's index if it belongs to a sweep, otherwise its name, or its short ID if the name is unusable.
     """
-    if number is not None:
-        return str(number)
+    if index is not None:
+        return str(index)
     if name in ("", ".", ".."):
         return task_id[-SHORT_ID_CHARS:]
     return name.replace("/", "_").encode()[:NAME_BYTES_MAX].decode(errors="ignore")
@@ -53,19 +53,19 @@ def append(
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
     file.write(json.dumps([directory, size, sent_name]).encode() + b"\n")
-    while part := archive.read(PART_BYTES):
-        on_bytes(file.write(part))
+    while chunk := archive.read(COPY_CHUNK_BYTES):
+        on_bytes(file.write(chunk))
 
 
-def earlier_tasks(file: BinaryIO) -> list[EarlierTask]:
+def index_upstream_archives(file: BinaryIO) -> list[UpstreamArchives]:
     """Index the combined file. Raises OSError."""
-    tasks: list[EarlierTask] = []
+    tasks: list[UpstreamArchives] = []
     while line := file.readline():
         directory, size, sent_name = json.loads(line)
         start = file.tell()
         if sent_name:
             tasks[-1].sent_starts[sent_name] = start
         else:
-            tasks.append(EarlierTask(directory, start, start + size, {}))
+            tasks.append(UpstreamArchives(directory, start, start + size, {}))
         file.seek(start + size)
     return tasks

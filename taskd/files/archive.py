@@ -27,18 +27,18 @@ SIZE_CHECK_NAME = "f" * 64  # An upload with this name only checks whether the s
 WHILE_FETCHING_QUERY = "follow"
 # A POST with this query makes a node download an archive into its cache while the leader is still receiving it.
 PREFETCH_QUERY = "prefetch"
-NAMES_MAX = 2_000_000  # Files and directories in one archive.
+MEMBERS_MAX = 2_000_000  # Files and directories in one archive.
 # Allowed beyond one per member. Each implied directory costs 4 KiB on disk but only two bytes in the archive.
-IMPLIED_MAX = 100_000
+IMPLIED_DIRECTORIES_MAX = 100_000
 DEPTH_MAX = 200  # Levels of nested directories in one archive.
 INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may be compressed and inlined in its attempt's report.
-GZIP = 16 + 15  # The `wbits` value that selects zlib's gzip format.
+GZIP_WBITS = 16 + 15  # The `wbits` value that selects zlib's gzip format.
 READ_BYTES = 256 << 10
-OURS = ".taskd-"  # Marks taskd's internal file names, such as those of partial files.
-BACKUP_NAME = f"{OURS}backup"  # The directory for local files displaced by a fetch.
+RESERVED_PREFIX = ".taskd-"  # Marks taskd's internal file names, such as those of partial files.
+BACKUP_NAME = f"{RESERVED_PREFIX}backup"  # The directory for local files displaced by a fetch.
 # A JSON object, sent with a retry, that lists the files written by a fetch. False means they came from another task.
-FETCHED_LIST = f"{OURS}fetched"
-PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The leading bytes of files that Linux can execute.
+FETCHED_LIST = f"{RESERVED_PREFIX}fetched"
+EXECUTABLE_MAGIC = (b"#!", b"\x7fELF")  # The leading bytes of files that Linux can execute.
 
 # A file may have been replaced since it was scanned, so do not follow symlinks or block on a FIFO. O_BINARY exists only
 # on Windows, which has neither of the other flags.
@@ -53,7 +53,7 @@ class Member(Header, gc=False):
     changed_ns: int = 0  # `st_ctime_ns`
 
     @classmethod
-    def of(cls, name: str, path: str, status: os.stat_result) -> Member:
+    def from_stat(cls, name: str, path: str, status: os.stat_result) -> Member:
         """Create a member from a path and its `lstat` result. Raises OSError."""
         mode = status.st_mode
         size = status.st_size if stat.S_ISREG(mode) else 0
@@ -90,14 +90,14 @@ class HashingWriter:
             self._file.write(data)
 
 
-def leads_out(name: str, target: str) -> bool:
+def link_may_escape(name: str, target: str) -> bool:
     """Whether a symlink could point outside the directory that `name` is relative to.
 
     `..` is safe only at the start of the target: after a component that is itself a symlink, it could lead anywhere.
     """
     parts = [part for part in target.split("/") if part not in ("", ".")]
-    climbs = parts.count("..")
-    return target.startswith("/") or climbs > name.count("/") or ".." in parts[climbs:]
+    parent_steps = parts.count("..")
+    return target.startswith("/") or parent_steps > name.count("/") or ".." in parts[parent_steps:]
 
 
 # -- Writing -----------------------------------------------------------------------------------------------------------
@@ -111,8 +111,8 @@ def write(members: Iterable[Member], file: Sink) -> None:
     """
     writer = ArchiveWriter(file)
     for member in members:
-        writer.add(member, as_it_is_now=True)
-    writer.end()
+        writer.add(member, should_restat=True)
+    writer.finish()
 
 
 def write_contents(contents: Mapping[str, bytes | Path], file: Sink) -> None:
@@ -136,10 +136,10 @@ class ArchiveWriter:
     def __init__(self, file: Sink) -> None:
         self.has_padded = False  # A file shrank while being read and was padded with zeros.
         self._file = file
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._buffered_bytes = 0
 
-    def add(self, member: Member, *, as_it_is_now: bool = False) -> None:
+    def add(self, member: Member, *, should_restat: bool = False) -> None:
         """Add a member with the size, mode and mtime from its scan, or with the current ones if `should_restat`.
 
         Raises InvalidRequest, OSError. Nothing is written if the file cannot be opened.
@@ -149,43 +149,43 @@ class ArchiveWriter:
             return
         descriptor = os.open(member.path, OPEN_REGULAR)
         try:
-            header = _current_header(member, descriptor) if as_it_is_now else member
+            header = _current_header(member, descriptor) if should_restat else member
             self._write(tar.encode(header))
             self._copy_content(descriptor, header.size, member.path)
         finally:
             os.close(descriptor)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Write the end-of-archive marker and flush."""
-        self._pieces.append(tar.END)
+        self._chunks.append(tar.END)
         self._flush()
 
     def _copy_content(self, descriptor: int, size: int, path: str) -> None:
         """Write exactly the `size` bytes declared in the header, padding with zeros if the file has shrunk."""
-        missing = size
-        while missing:
-            wanted = min(READ_BYTES, missing)
+        remaining = size
+        while remaining:
+            read_size = min(READ_BYTES, remaining)
             try:
-                piece = os.read(descriptor, wanted)
+                chunk = os.read(descriptor, read_size)
             except OSError as error:
                 raise OSError(error.errno, error.strerror, path) from None
-            if not piece:
-                piece = bytes(wanted)
+            if not chunk:
+                chunk = bytes(read_size)
                 self.has_padded = True
-            self._write(piece)
-            missing -= len(piece)
+            self._write(chunk)
+            remaining -= len(chunk)
         if padding := tar.padding(size):
             self._write(padding)
 
-    def _write(self, piece: bytes) -> None:
-        self._pieces.append(piece)
-        self._buffered_bytes += len(piece)
+    def _write(self, chunk: bytes) -> None:
+        self._chunks.append(chunk)
+        self._buffered_bytes += len(chunk)
         if self._buffered_bytes >= READ_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        self._file.write(b"".join(self._pieces))
-        self._pieces.clear()
+        self._file.write(b"".join(self._chunks))
+        self._chunks.clear()
         self._buffered_bytes = 0
 
 
@@ -196,7 +196,7 @@ def _current_header(member: Member, descriptor: int) -> Header:
     if not stat.S_ISREG(mode):
         raise InvalidRequest(f"{member.path} is no longer a regular file: try again")
     if sys.platform == "win32":  # Windows has no execute bit, so infer it from the content.
-        mode = stat.S_IFREG | (0o755 if os.read(descriptor, 4).startswith(PROGRAM_STARTS) else 0o644)
+        mode = stat.S_IFREG | (0o755 if os.read(descriptor, 4).startswith(EXECUTABLE_MAGIC) else 0o644)
         os.lseek(descriptor, 0, os.SEEK_SET)
     return Header(member.name, mode, status.st_size, status.st_mtime_ns)
 
@@ -207,7 +207,7 @@ def _current_header(member: Member, descriptor: int) -> Header:
 def decompress(data: bytes) -> bytes:
     """Decompress a small archive that was inlined in an attempt's report. Raises ProtocolError."""
     try:
-        return zlib.decompressobj(GZIP).decompress(data, INLINE_BYTES_MAX)
+        return zlib.decompressobj(GZIP_WBITS).decompress(data, INLINE_BYTES_MAX)
     except zlib.error as error:
         raise ProtocolError(f"the files of the task are damaged: {error}") from None
 
@@ -218,7 +218,7 @@ def read_members(file: BinaryIO) -> Iterator[tuple[Header, Iterator[bytes]]]:
     Names are relative and contain no `.` or `..`. Raises ProtocolError.
     """
     for header in _checked_headers(file):
-        content = _content(file, header.size)
+        content = _read_content(file, header.size)
         if header.name:
             yield header, content
         # Skip what the caller has not read, to reach the next header.
@@ -259,14 +259,14 @@ def _checked_headers(file: BinaryIO) -> Iterator[Header]:
         if parts[:-1] != last_parents:
             last_parents = parts[:-1]
             directories.update(hash(tuple(parts[:depth])) for depth in range(1, len(parts)))
-        if count > NAMES_MAX:
-            raise ProtocolError(f"the archive has more than {NAMES_MAX:,} files")
-        if len(directories) > count + IMPLIED_MAX:
+        if count > MEMBERS_MAX:
+            raise ProtocolError(f"the archive has more than {MEMBERS_MAX:,} files")
+        if len(directories) > count + IMPLIED_DIRECTORIES_MAX:
             raise ProtocolError("the archive has far more directories than members: add the directories to it")
         yield header
 
 
-def _content(file: BinaryIO, size: int) -> Iterator[bytes]:
+def _read_content(file: BinaryIO, size: int) -> Iterator[bytes]:
     """Yield a member's content in chunks, leaving the file at the next header."""
     for start in range(0, size, READ_BYTES):
         yield tar.read_exactly(file, min(READ_BYTES, size - start))

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from taskd.protocol.messages import Moment
+from taskd.protocol.messages import Timestamp
 
 LISTED_MAX = 1000
 NEWEST_MAX = 100
@@ -31,8 +31,8 @@ class StateQuery(Struct, array_like=True, frozen=True, tag=True):
     """
 
     directories: list[DirectoryId]
-    removes: bool = False
-    protects: bool = False
+    should_remove: bool = False
+    should_protect: bool = False
 
 
 class UseQuery(Struct, array_like=True, frozen=True):
@@ -72,7 +72,7 @@ class FoundFiles(Struct, frozen=True):
     count: Count
     size_bytes: Count
     largest: Annotated[list[tuple[str, Count]], Meta(max_length=LISTED_MAX)] = []  # (name, size); listings only
-    newest: Annotated[list[tuple[str, Count, Moment]], Meta(max_length=NEWEST_MAX)] = []  # (name, size, mtime)
+    newest: Annotated[list[tuple[str, Count, Timestamp]], Meta(max_length=NEWEST_MAX)] = []  # (name, size, mtime)
     unmatched: list[str] = []  # the patterns that match nothing
     warnings: Annotated[list[str], Meta(max_length=WARNINGS_MAX)] = []
     data: bytes | None = None  # a small archive, gzipped

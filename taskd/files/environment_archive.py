@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-TOP = "environment"  # All files are in this directory.
+ROOT_DIRECTORY = "environment"  # All files are in this directory.
 PACKAGES = "packages.txt"  # requirements.txt format: options, and all packages pinned to exact versions
 # Optional. Pins packages to the project's own indexes, which requirements.txt cannot express.
 INDEX_PINS = "pyproject.toml"
@@ -11,7 +11,7 @@ INDEXES = "indexes.txt"
 # Optional empty marker. Search the indexes like pip's --extra-index-url: the best version in any of them wins.
 EQUAL_INDEXES = "equal-indexes"
 # The path of ROOT_DIRECTORY on the worker. PACKAGES uses it for the project's local wheels and source archives.
-TOP_VARIABLE = "TASKD_PACKAGE_FILES"
+ROOT_VARIABLE = "TASKD_PACKAGE_FILES"
 # Optional. JSON with the digests of some modules of each package on the user's machine. An environment does not record
 # its indexes, so this is the only way to detect an unrelated package with the same name and version.
 MODULES = "modules.json"

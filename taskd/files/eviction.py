@@ -14,7 +14,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.files.left_files import NO_USAGE, DiskUsage
+from taskd.files.leftover_files import NO_USAGE, DiskUsage
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 FREE_BYTES_MAX = 10 << 30
@@ -25,9 +25,9 @@ PRESSURE_MARGIN = 1.2  # Disk pressure clears at this multiple of its threshold,
 # A disk with less free space is full. This is more than the checks in machine_check.py need.
 FULL_BYTES = 4 << 20
 FULL_INODES = 64
-PART_OF_DISK = 32  # On a small disk, the disk size divided by this replaces FULL_BYTES.
+SMALL_DISK_DIVISOR = 32  # On a small disk, the disk size divided by this replaces FULL_BYTES.
 # Free this fraction of a limit in addition, so that each short task does not trigger another eviction.
-EXTRA_PART = 0.01
+HEADROOM_FRACTION = 0.01
 
 ItemKind = Literal["archive", "cache entry", "output", "directory"]
 
@@ -63,7 +63,7 @@ class DiskState(Struct, array_like=True, frozen=True):
     @property
     def threshold(self) -> DiskUsage:
         """The space that should stay free: a tenth of the bytes and of the inodes, each up to a limit."""
-        return DiskUsage(free_bytes_wanted(self.total.size_bytes), min(self.total.inodes // 10, FREE_INODES_MAX))
+        return DiskUsage(target_free_bytes(self.total.size_bytes), min(self.total.inodes // 10, FREE_INODES_MAX))
 
     @property
     def pressure_bytes(self) -> int:
@@ -78,25 +78,27 @@ class DiskState(Struct, array_like=True, frozen=True):
     @property
     def minimum(self) -> DiskUsage:
         """Below this much free space, the disk counts as full."""
-        return DiskUsage(min(self.total.size_bytes // PART_OF_DISK, FULL_BYTES), min(self.total.inodes, FULL_INODES))
+        return DiskUsage(
+            min(self.total.size_bytes // SMALL_DISK_DIVISOR, FULL_BYTES), min(self.total.inodes, FULL_INODES)
+        )
 
     @property
     def is_full(self) -> bool:
         return self.minimum.exceeds(self.free)
 
     @property
-    def is_short(self) -> bool:
+    def is_low_on_space(self) -> bool:
         """Whether free space is below the threshold."""
         return self.threshold.exceeds(self.free) or self.is_full
 
 
-def free_bytes_wanted(disk_bytes: int) -> int:
+def target_free_bytes(disk_bytes: int) -> int:
     """Return how much of a disk should stay free: a tenth, up to FREE_BYTES_MAX."""
     return min(disk_bytes // 10, FREE_BYTES_MAX)
 
 
-def evict(
-    items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage] = (), passing: DiskUsage = NO_USAGE
+def select_evictions(
+    items: Sequence[StoredItem], disk: DiskState, needs: Sequence[DiskUsage] = (), in_transit: DiskUsage = NO_USAGE
 ) -> list[StoredItem]:
     """Select the next items to delete from a disk. The caller deletes them, remeasures, and repeats until none remain.
 
@@ -107,11 +109,11 @@ def evict(
         needs: The amounts of free space that tasks, the worker or a scheduler require.
         in_transit: Space that will be freed once snapshots and results are uploaded. No result is evicted for it.
     """
-    for_bytes = _evict_for(lambda usage: usage.size_bytes, items, disk, needs, passing)
-    return for_bytes or _evict_for(lambda usage: usage.inodes, items, disk, needs, passing)
+    for_bytes = _select_for_resource(lambda usage: usage.size_bytes, items, disk, needs, in_transit)
+    return for_bytes or _select_for_resource(lambda usage: usage.inodes, items, disk, needs, in_transit)
 
 
-def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[StoredItem]:
+def select_surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[StoredItem]:
     """Select the items of one kind that exceed `bytes_max` or the count limit, regardless of free disk space.
 
     Above KEPT_PER_WORKER_MAX, the owner with the most items loses them first, by rank and then by shortest run time. A
@@ -119,27 +121,27 @@ def surplus(items: Sequence[StoredItem], bytes_max: int | None = None) -> list[S
     """
     chosen = []
     if bytes_max is not None and (total_bytes := sum(map(_size_bytes, items))) > bytes_max:
-        excess_bytes = total_bytes - int(bytes_max * (1 - EXTRA_PART))
-        chosen = _take(_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
+        excess_bytes = total_bytes - int(bytes_max * (1 - HEADROOM_FRACTION))
+        chosen = _take_enough(_order_by_rank(items, Rank, _size_bytes), excess_bytes, _size_bytes)
     if (count := len(items) - len(chosen)) > KEPT_PER_WORKER_MAX:
-        excess_count = count - int(KEPT_PER_WORKER_MAX * (1 - EXTRA_PART))
-        left = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_utc))
-        chosen += islice(_by_owner(left, lambda item: 1), excess_count)
+        excess_count = count - int(KEPT_PER_WORKER_MAX * (1 - HEADROOM_FRACTION))
+        remaining = sorted(set(items).difference(chosen), key=lambda item: (item.rank, item.ran_s, item.used_utc))
+        chosen += islice(_order_by_owner(remaining, lambda item: 1), excess_count)
     return chosen
 
 
-def unused(items: Iterable[StoredItem], rank_max: Rank) -> DiskUsage:
+def reclaimable_usage(items: Iterable[StoredItem], rank_max: Rank) -> DiskUsage:
     """Return the total usage of the items up to `rank_max` that are not in use."""
     up_to_rank = (item for item in items if item.rank <= rank_max)
     return DiskUsage.total(item.usage for item in up_to_rank if not item.is_in_use)
 
 
-def _evict_for(
+def _select_for_resource(
     amount: Callable[[DiskUsage], int],
     items: Sequence[StoredItem],
     disk: DiskState,
     needs: Sequence[DiskUsage],
-    passing: DiskUsage,
+    in_transit: DiskUsage,
 ) -> list[StoredItem]:
     """Select the items to evict for one resource. `amount` extracts either bytes or inodes from a DiskUsage.
 
@@ -150,43 +152,45 @@ def _evict_for(
         return amount(item.usage)
 
     free = amount(disk.free)
-    soon_free = free + amount(passing)
+    soon_free = free + amount(in_transit)
     threshold = amount(disk.threshold)
     if soon_free < threshold:
-        needs = [*needs, disk.threshold, disk.threshold.times(1 + EXTRA_PART)]
-    reachable = soon_free + amount(unused(items, Rank.RESULT))
+        needs = [*needs, disk.threshold, disk.threshold.times(1 + HEADROOM_FRACTION)]
+    reachable = soon_free + amount(reclaimable_usage(items, Rank.RESULT))
     goal = max((amount(need) for need in needs if amount(need) <= reachable), default=0)
     # Cache sizes are estimates, so the disk is remeasured before anything else is evicted.
-    caches = _take(_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
-    return caches or _take(_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
+    caches = _take_enough(_order_by_rank(items, [Rank.CACHE], size), max(goal, threshold) - free, size)
+    return caches or _take_enough(_order_by_rank(items, [Rank.RESULT], size), goal - soon_free, size)
 
 
-def _take(candidates: Iterator[StoredItem], wanted: int, amount: Callable[[StoredItem], int]) -> list[StoredItem]:
+def _take_enough(
+    candidates: Iterator[StoredItem], required: int, amount: Callable[[StoredItem], int]
+) -> list[StoredItem]:
     """Take candidates in order until their amounts add up to `required`, or all of them if they never do."""
     taken = []
-    while wanted > 0 and (candidate := next(candidates, None)) is not None:
+    while required > 0 and (candidate := next(candidates, None)) is not None:
         taken.append(candidate)
-        wanted -= amount(candidate)
+        required -= amount(candidate)
     # If a large item must be evicted anyway, the small ones before it can be spared.
     needed = []
     for item in reversed(taken):
-        if wanted + amount(item) <= 0:
-            wanted += amount(item)
+        if required + amount(item) <= 0:
+            required += amount(item)
         else:
             needed.append(item)
     return needed[::-1]
 
 
-def _by_rank(
+def _order_by_rank(
     items: Sequence[StoredItem], ranks: Iterable[Rank], amount: Callable[[StoredItem], int]
 ) -> Iterator[StoredItem]:
     """Yield unused items in eviction order: by rank, then the oldest item of the owner with the most remaining."""
     for rank in ranks:
         oldest_first = sorted((item for item in items if item.rank == rank), key=lambda item: item.used_utc)
-        yield from _by_owner(oldest_first, amount)
+        yield from _order_by_owner(oldest_first, amount)
 
 
-def _by_owner(items: Sequence[StoredItem], amount: Callable[[StoredItem], int]) -> Iterator[StoredItem]:
+def _order_by_owner(items: Sequence[StoredItem], amount: Callable[[StoredItem], int]) -> Iterator[StoredItem]:
     """Yield unused items in a fair eviction order: always the first item of the owner with the most remaining."""
     totals = Counter[str]()
     stacks = defaultdict[str, list[StoredItem]](list)  # by owner; the next to evict is on top

@@ -11,7 +11,7 @@ from taskd.protocol.messages import AttemptKey
 _TICKET = re.compile(r"([0-9a-f]{32})-[0-9a-f]{64}")
 
 
-class TaskRights(NamedTuple):
+class TaskPermissions(NamedTuple):
     """What a task key grants: storing results, charged to `owner`. It grants no read access; the worker reads."""
 
     owner: str
@@ -27,28 +27,28 @@ def attempt_ticket(key: AttemptKey) -> str:
     return f"{key.task_id.hex()}-{hmac.digest(key.signature, key.fence.encode(), 'sha256').hex()}"
 
 
-def task_of_ticket(ticket: str) -> bytes | None:
+def task_id_from_ticket(ticket: str) -> bytes | None:
     """Return the task ID in a ticket, or None if the ticket is malformed."""
-    found = _TICKET.fullmatch(ticket)
-    return bytes.fromhex(found[1]) if found else None
+    match = _TICKET.fullmatch(ticket)
+    return bytes.fromhex(match[1]) if match else None
 
 
 def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = None) -> str:
     """Create a task key, signed with the daemon's secret."""
-    rights = f"{owner.encode().hex()}.{origin}"
+    permissions = f"{owner.encode().hex()}.{origin}"
     if attempt is not None:
-        rights += f".{attempt_ticket(attempt)}"
-    return f"{rights}.{_signature(secret, rights)}"
+        permissions += f".{attempt_ticket(attempt)}"
+    return f"{permissions}.{_signature(secret, permissions)}"
 
 
-def rights_of(secret: str, key: str) -> TaskRights | None:
+def verify_task_key(secret: str, key: str) -> TaskPermissions | None:
     """Return the permissions in a key, or None if it was not signed with `secret`."""
-    rights, _, signature = key.rpartition(".")
-    if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
+    permissions, _, signature = key.rpartition(".")
+    if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, permissions)):
         return None
-    owner, *others = rights.split(".")
-    return TaskRights(bytes.fromhex(owner).decode(), *others)
+    owner, *other_fields = permissions.split(".")
+    return TaskPermissions(bytes.fromhex(owner).decode(), *other_fields)
 
 
-def _signature(secret: str, rights: str) -> str:
-    return hmac.digest(secret.encode(), rights.encode(), "sha256").hex()
+def _signature(secret: str, permissions: str) -> str:
+    return hmac.digest(secret.encode(), permissions.encode(), "sha256").hex()

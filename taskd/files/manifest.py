@@ -40,7 +40,7 @@ class ManifestFile(Struct, array_like=True, frozen=True, gc=False):
     modified_ns: int
 
     @classmethod
-    def of(cls, result_name: str, sent_name: str, mode: int, size: int, modified_ns: int) -> ManifestFile:
+    def from_names(cls, result_name: str, sent_name: str, mode: int, size: int, modified_ns: int) -> ManifestFile:
         return cls(name_bytes(result_name), name_bytes(sent_name), mode, size, modified_ns)
 
     @property

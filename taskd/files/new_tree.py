@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import BinaryIO
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import leads_out, read_members
+from taskd.files.archive import link_may_escape, read_members
 from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import OnBytes, write_content
 
@@ -52,7 +52,7 @@ class NewTree:
                 self._make_directory(header.name)
                 self.directories[header.name] = header.mode & PERMISSIONS
             elif header.is_link:
-                self._note_link(header)
+                self._record_link(header)
         except OSError as error:
             raise _error_for_member(error, header.name) from None
 
@@ -83,9 +83,9 @@ class NewTree:
             os.mkdir(name, dir_fd=self._root_fd)
             self.directories[name] = None
 
-    def _note_link(self, header: Header) -> None:
+    def _record_link(self, header: Header) -> None:
         """Validate a symlink and defer it until `finish`. Raises if it escapes the tree or its name is taken."""
-        if leads_out(header.name, header.target):
+        if link_may_escape(header.name, header.target):
             raise InvalidRequest(f"{header.name!r} is a link that leads out of the directory")
         if self.links.setdefault(header.name, header) is not header:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))

@@ -19,7 +19,7 @@ from operator import add
 
 from taskd.errors import InvalidRequest
 from taskd.util.formats import braces
-from taskd.util.formats.placeholders import as_pattern
+from taskd.util.formats.placeholders import escape_glob
 
 ANY_DIRECTORIES = "**"
 ITEMS_MAX = 4  # Occurrences of `{}` in one pattern. Each occurrence doubles the work.
@@ -71,25 +71,25 @@ def expand_braces(patterns: Iterable[str]) -> list[str]:
     return words
 
 
-def with_plain_parents(patterns: Iterable[str]) -> list[str]:
+def expand_hidden_parents(patterns: Iterable[str]) -> list[str]:
     """Return equivalent patterns in which braces hide neither a leading `..` nor an empty word.
 
     Patterns such as `{../a,b}` or `{a,}` are expanded, and all others are unchanged. `split_parents` and
     `rebase_on_root` need this, because they do not look inside braces.
     """
-    found: list[str] = []
+    result: list[str] = []
     for pattern in patterns:
         if "{" not in pattern:
-            found.append(pattern)
+            result.append(pattern)
             continue
         words = _expansions(pattern)
         has_empty_word = len(_expansions(f"./{pattern}")) > len(words)
         hides_parents = any(_count_parents(word) != _count_parents(pattern) for word in words)
         if has_empty_word or hides_parents:
-            found += [word.replace("{", "[{]") for word in words]
+            result += [word.replace("{", "[{]") for word in words]
         else:
-            found.append(pattern)
-    return found
+            result.append(pattern)
+    return result
 
 
 def _count_parents(pattern: str) -> int:
@@ -97,7 +97,7 @@ def _count_parents(pattern: str) -> int:
     return parents
 
 
-def for_any_entry(pattern: str) -> list[str]:
+def generalize_placeholders(pattern: str) -> list[str]:
     """Replace sweep placeholders with wildcards, to match whatever `pattern` matches in any array task.
 
     `{#}` becomes `*`. The item for `{}` can contain slashes, so it becomes `*` or `*/**/*`, in all combinations.
@@ -114,13 +114,13 @@ def split_parents(path: str) -> tuple[int, str]:
     return parents, "/".join(components[parents:])
 
 
-def from_root(start: str, pattern: str) -> str:
+def rebase_on_root(start: str, pattern: str) -> str:
     """Convert a pattern relative to `start` into one relative to the root: `../*.txt` in `a/b` becomes `a/*.txt`.
 
     A pattern that points above the root keeps its excess `..` components, so nothing under the root matches it.
     """
     parents, rest = split_parents(pattern)
-    components = [as_pattern(component) for component in start.split("/") if component]
+    components = [escape_glob(component) for component in start.split("/") if component]
     if parents <= len(components):
         directories = components[: len(components) - parents]
     else:
@@ -129,16 +129,16 @@ def from_root(start: str, pattern: str) -> str:
     return "/".join([*directories, rest])
 
 
-def with_ranges_for_classes(pattern: str) -> str:
+def expand_character_classes(pattern: str) -> str:
     """Replace POSIX character classes with ASCII ranges, e.g. `[[:digit:]]` with `[0-9]`."""
 
-    def with_ranges(brackets: re.Match[str]) -> str:
+    def replace_classes(brackets: re.Match[str]) -> str:
         content = brackets[1]
         for name, ranges in _CHARACTER_CLASSES.items():
             content = content.replace(name, ranges)
         return f"[{content}]"
 
-    return _BRACKETS.sub(with_ranges, pattern)
+    return _BRACKETS.sub(replace_classes, pattern)
 
 
 def _expansions(pattern: str, budget: braces.ExpansionBudget | None = None) -> list[str]:
@@ -159,7 +159,7 @@ class _PatternNode:
         self.is_end = False
         self.children: dict[str, _PatternNode] = {}  # by pattern component
         self._with_wildcards: list[_PatternNode] = []  # the children whose component has a wildcard
-        self._glob = with_ranges_for_classes(component).replace("[^", "[!")
+        self._glob = expand_character_classes(component).replace("[^", "[!")
 
     def child(self, component: str) -> _PatternNode:
         """Return the child for a pattern component, creating it if necessary."""
@@ -169,7 +169,7 @@ class _PatternNode:
                 self._with_wildcards.append(self.children[component])
         return self.children[component]
 
-    def after(self, part: str) -> list[_PatternNode]:
+    def advance(self, part: str) -> list[_PatternNode]:
         """Return the nodes reached by matching the next path component. A `**` node can loop back to itself."""
         nodes = [node for node in self._with_wildcards if node._matches_component(part)]
         if part in self.children:
@@ -184,7 +184,7 @@ class _PatternNode:
 
 
 @lru_cache(maxsize=2 * braces.WORDS_MAX)
-def _trees_of(pattern: str) -> dict[int, _PatternNode]:
+def _compile_tries(pattern: str) -> dict[int, _PatternNode]:
     """Compile a pattern and its expansions into tries, one for each number of leading `..` components."""
     trees: dict[int, _PatternNode] = {}
     for word in {pattern, *_expansions(pattern)}:
@@ -200,21 +200,21 @@ def _trees_of(pattern: str) -> dict[int, _PatternNode]:
 
 def _match_path(name: str, pattern: str) -> tuple[bool, bool]:
     """Return whether the pattern matches the path or one of its parents, and whether a longer path could match."""
-    tree = _trees_of(pattern).get(split_parents(name)[0] if name.startswith("..") else 0)
+    tree = _compile_tries(pattern).get(split_parents(name)[0] if name.startswith("..") else 0)
     nodes = _with_empty_matches([tree] if tree else [])  # The trie nodes reachable by the path so far.
     for part in name.split("/"):
         if not nodes or any(node.is_end for node in nodes):
             break
-        nodes = _with_empty_matches([following for node in nodes for following in node.after(part)])
+        nodes = _with_empty_matches([next_node for node in nodes for next_node in node.advance(part)])
     return any(node.is_end for node in nodes), bool(nodes)
 
 
 def _with_empty_matches(nodes: list[_PatternNode]) -> set[_PatternNode]:
     """Add the `**` children of `nodes`, transitively, because `**` also matches zero directories."""
-    found = set(nodes)
+    reachable = set(nodes)
     while nodes:
-        following = nodes.pop().children.get(ANY_DIRECTORIES)
-        if following is not None and following not in found:
-            found.add(following)
-            nodes.append(following)
-    return found
+        next_node = nodes.pop().children.get(ANY_DIRECTORIES)
+        if next_node is not None and next_node not in reachable:
+            reachable.add(next_node)
+            nodes.append(next_node)
+    return reachable

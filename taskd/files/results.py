@@ -18,21 +18,21 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, ArchiveWriter, Member, Sink
+from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, MEMBERS_MAX, RESERVED_PREFIX, ArchiveWriter, Member, Sink
 from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, ManifestFile, ResultManifest
-from taskd.files.patterns import from_root, matches, may_contain_match, split_parents, with_plain_parents
+from taskd.files.patterns import expand_hidden_parents, matches, may_contain_match, rebase_on_root, split_parents
 from taskd.files.tar import READ_BY_OTHERS, Header
 
-PARENT = f"{OURS}parent"
+PARENT = f"{RESERVED_PREFIX}parent"
 
 # Errors that the command can cause. Any other error is a machine failure that would leave the results incomplete.
-_ERRNOS_OF_ONE_FILE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
+_PER_FILE_ERRNOS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
 
 State = tuple[int, int, int, int, int]
 Warn = Callable[[str], object]
 
 
-def state_of(status: os.stat_result) -> State:
+def file_state(status: os.stat_result) -> State:
     """Return a tuple that changes with a file's content or mode, even if a program restores the mtime.
 
     The first element is the mode.
@@ -40,15 +40,15 @@ def state_of(status: os.stat_result) -> State:
     return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def state_behind_link(path: str) -> State:
+def link_target_state(path: str) -> State:
     """Return the state of a file, or of a symlink's target. Raises OSError.
 
     Results follow symlinks, so a sent symlink counts as changed only if its target changed.
     """
     try:
-        return state_of(os.stat(path))
+        return file_state(os.stat(path))
     except OSError:
-        return state_of(os.lstat(path))
+        return file_state(os.lstat(path))
 
 
 def result_name(stored_name: str) -> str:
@@ -56,7 +56,7 @@ def result_name(stored_name: str) -> str:
 
     Returns an empty string if the name consists only of PARENT components.
     """
-    if not stored_name.startswith(OURS):
+    if not stored_name.startswith(RESERVED_PREFIX):
         return stored_name
     parts = stored_name.split("/")
     parents = next((index for index, part in enumerate(parts) if part != PARENT), len(parts))
@@ -78,7 +78,7 @@ class FoundLink(NamedTuple):
     """A symlink that the search followed or tried to follow."""
 
     member: Member
-    behind: list[str]  # the matches reached through the symlink
+    matched_names: list[str]  # the matches reached through the symlink
 
 
 class SearchedTree(Protocol):
@@ -105,7 +105,7 @@ class _TreeOnDisk:
         return os.lstat(path)
 
     def member(self, name: str, path: str, status: os.stat_result) -> Member:
-        return Member.of(name, path, status)
+        return Member.from_stat(name, path, status)
 
     def resolve(self, path: str) -> str:
         return os.path.realpath(path, strict=True)
@@ -142,8 +142,10 @@ class ResultSearch:
         self._tree = tree or _TreeOnDisk()
         self._root = root
         self._start = start
-        self._typed_patterns = {from_root(start, pattern): pattern for pattern in with_plain_parents(patterns)}
-        self._patterns = list(self._typed_patterns)
+        self._original_patterns = {
+            rebase_on_root(start, pattern): pattern for pattern in expand_hidden_parents(patterns)
+        }
+        self._patterns = list(self._original_patterns)
         self._unmatched = list(self._patterns)
         self._sent = sent
         self._warn = warn
@@ -155,7 +157,7 @@ class ResultSearch:
     @property
     def unmatched(self) -> list[str]:
         """The patterns that match nothing."""
-        return [self._typed_patterns[pattern] for pattern in self._unmatched]
+        return [self._original_patterns[pattern] for pattern in self._unmatched]
 
     def members(self) -> list[Member]:
         """Return the archive members for `changed`, with their stored names. Names without `..` come first.
@@ -163,9 +165,9 @@ class ResultSearch:
         A non-empty directory is included in two cases. Before its contents, it replaces a symlink on the user's machine
         that now points to the wrong place. After its contents, it only carries the permissions that protect them.
         """
-        found = (*self._directories_replacing_links(), *self.changed.values(), *self._private_directories)
-        named = (replace(member, name=self._stored_name(member.name)) for member in found)
-        members = [member for member in named if member.name]
+        candidates = (*self._directories_replacing_links(), *self.changed.values(), *self._private_directories)
+        renamed = (replace(member, name=self._stored_name(member.name)) for member in candidates)
+        members = [member for member in renamed if member.name]
         return sorted(members, key=lambda member: member.name.count(f"{PARENT}/"))
 
     def manifest(self, archives: Mapping[str, str]) -> ResultManifest:
@@ -175,15 +177,17 @@ class ResultSearch:
         """
         unchanged: dict[str, list[ManifestFile]] = {}
         for name in self._unchanged:
-            unchanged.setdefault(archives.get(name, NO_ARCHIVE), []).append(self._as_sent(name))
+            unchanged.setdefault(archives.get(name, NO_ARCHIVE), []).append(self._manifest_entry(name))
         present = set(self._unchanged)
         candidates = (name for name in self._sent.states if name not in present and name not in self._sent.links)
-        deleted = [self._as_sent(name) for name in candidates if matches(name, self._patterns) and self._is_gone(name)]
+        deleted = [
+            self._manifest_entry(name) for name in candidates if matches(name, self._patterns) and self._is_gone(name)
+        ]
         return ResultManifest([file for file in deleted if file.result_name], unchanged, len(self._unchanged))
 
-    def _as_sent(self, name: str) -> ManifestFile:
+    def _manifest_entry(self, name: str) -> ManifestFile:
         mode, _, size, modified_ns, _ = self._sent.states[name]
-        return ManifestFile.of(result_name(self._stored_name(name)), name, mode, size, modified_ns)
+        return ManifestFile.from_names(result_name(self._stored_name(name)), name, mode, size, modified_ns)
 
     def _is_gone(self, name: str) -> bool:
         """Whether a sent entry no longer exists, or was a directory and is now a file."""
@@ -200,9 +204,9 @@ class ResultSearch:
         This applies where the command created or changed a symlink to a directory, or replaced a sent symlink with a
         directory. Otherwise the user's old symlink would redirect the results under it.
         """
-        for link, behind in self.links:
+        for link, matched_names in self.links:
             sent = self._sent.links.get(link.name)
-            leads_to_directory = behind and behind != [link.name]
+            leads_to_directory = matched_names and matched_names != [link.name]
             is_new_or_changed = sent is None or sent.target != link.target
             if leads_to_directory and is_new_or_changed:
                 yield Member(link.name, stat.S_IFDIR | 0o755)
@@ -218,9 +222,9 @@ class ResultSearch:
         """
         if not self._start:
             return name
-        fitting = [pattern for pattern in self._patterns if matches(name, [pattern])]
-        fitting = fitting or [pattern for pattern in self._patterns if may_contain_match(name, [pattern])]
-        parents = min(split_parents(self._typed_patterns[pattern])[0] for pattern in fitting)
+        matching = [pattern for pattern in self._patterns if matches(name, [pattern])]
+        matching = matching or [pattern for pattern in self._patterns if may_contain_match(name, [pattern])]
+        parents = min(split_parents(self._original_patterns[pattern])[0] for pattern in matching)
         rest = name.split("/")[max(0, self._start.count("/") + 1 - parents) :]
         return "/".join([*[PARENT] * parents, *rest]) if rest else ""
 
@@ -234,19 +238,19 @@ class ResultSearch:
         if name and not basenames and matches(name, self._patterns):
             self._record_match(name, path, parents[-1], link)
         for basename in basenames:
-            inner = f"{name}/{basename}" if name else basename
-            is_match = matches(inner, self._patterns)
-            if not is_match and not may_contain_match(inner, self._patterns):
+            child_name = f"{name}/{basename}" if name else basename
+            is_match = matches(child_name, self._patterns)
+            if not is_match and not may_contain_match(child_name, self._patterns):
                 continue
             try:
-                self._visit(inner, f"{path}/{basename}", parents, link, is_match=is_match)
-            except _NotReturned as problem:
-                self._warn(f"not returned: {problem}")
+                self._visit(child_name, f"{path}/{basename}", parents, link, is_match=is_match)
+            except _NotReturned as reason:
+                self._warn(f"not returned: {reason}")
             except OSError as error:
-                if error.errno not in _ERRNOS_OF_ONE_FILE:
+                if error.errno not in _PER_FILE_ERRNOS:
                     raise
                 if is_match or error.errno != errno.ENOENT:
-                    self._warn(f"not returned: {inner!r} cannot be read: {error.strerror}")
+                    self._warn(f"not returned: {child_name!r} cannot be read: {error.strerror}")
 
     def _visit(
         self, name: str, path: str, parents: tuple[os.stat_result, ...], link: FoundLink | None, *, is_match: bool
@@ -264,7 +268,7 @@ class ResultSearch:
             if link is None:
                 link = FoundLink(self._tree.member(name, path, status), [])
                 self.links.append(link)
-            if self._leads_into_data(path):
+            if self._points_into_data(path):
                 if is_match:
                     raise _NotReturned(f"{name!r} is a link into --data. To get it, let the command make a copy")
                 return
@@ -294,7 +298,7 @@ class ResultSearch:
         if link is None and (is_match or len(self.changed) > count_before):
             self.directories.append(self._tree.member(name, path, status))
 
-    def _leads_into_data(self, link: str) -> bool:
+    def _points_into_data(self, link: str) -> bool:
         """Whether a symlink points into one of the task's data sets (`--data`).
 
         The data set's own symlink may already have been removed. A real file or directory in its place is not data.
@@ -308,25 +312,25 @@ class ResultSearch:
     def _record_match(self, name: str, path: str, status: os.stat_result, link: FoundLink | None) -> None:
         """Add a match to `changed` unless it is an unmodified sent file, and mark its patterns as matched."""
         if link is not None:
-            link.behind.append(name)
-        if state_of(status) != self._sent.states.get(name):
+            link.matched_names.append(name)
+        if file_state(status) != self._sent.states.get(name):
             self.changed[name] = self._tree.member(name, path, status)
         elif stat.S_ISDIR(status.st_mode):
             return  # A sent directory that is still empty does not count as a match, so the user gets a warning.
         elif name not in self._sent.built:
             self._unchanged.append(name)
         self._unmatched = [pattern for pattern in self._unmatched if not matches(name, [pattern])]
-        check_count(len(self.changed))
+        check_member_count(len(self.changed))
 
 
 class _NotReturned(Exception):
     """A single match cannot be returned. Other matches are unaffected."""
 
 
-def check_count(count: int) -> None:
+def check_member_count(count: int) -> None:
     """Raise InvalidRequest if `count` exceeds the archive member limit."""
-    if count > NAMES_MAX:
-        raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one")
+    if count > MEMBERS_MAX:
+        raise InvalidRequest(f"there are more than {MEMBERS_MAX:,} files: pack them into one")
 
 
 def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: ResultManifest = NO_MANIFEST) -> int:
@@ -334,7 +338,7 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: Re
 
     `warn` is called with a message for each unreadable file. Raises InvalidRequest, OSError.
     """
-    check_count(len(members))
+    check_member_count(len(members))
     writer = ArchiveWriter(file)
     count = 0
     for member in members:
@@ -344,7 +348,7 @@ def pack_results(members: Sequence[Member], file: Sink, warn: Warn, manifest: Re
             warn(f"not returned: {result_name(member.name)!r} cannot be read: {error.strerror}")
         else:
             count += 1
-    writer.end()
+    writer.finish()
     if manifest:
         file.write(manifest.encode())
     return count

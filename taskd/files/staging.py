@@ -23,17 +23,17 @@ from taskd.core.tasks.spec import ProjectSpec, ResumePlan
 from taskd.errors import InvalidRequest, short_list
 from taskd.files import after_files
 from taskd.files.archive import Member, read_members
-from taskd.files.left_files import KnownFiles
+from taskd.files.leftover_files import KnownFiles
 from taskd.files.manifest import NO_ARCHIVE, NO_MANIFEST, ManifestFile, ResultManifest, read_manifest
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import split_parents
-from taskd.files.results import ResultSearch, SentTree, State, result_name, state_behind_link, state_of
+from taskd.files.results import ResultSearch, SentTree, State, file_state, link_target_state, result_name
 from taskd.files.tar import Header, name_text
-from taskd.files.verify import verified
+from taskd.files.verify import open_verified
 
 # Disk space that large files must leave free. With less, the disk guard may kill the largest task.
 SPARE_BYTES = 32 << 20
-NAMED_MAX = 3
+LISTED_NAMES_MAX = 3
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
@@ -48,7 +48,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
     resume: ResumePlan | None = None
     after_files: bool = False
     names: tuple[str, ...] = ()  # `FilesSpec.needed`
-    is_entry: bool = False  # The task belongs to a sweep.
+    is_array_task: bool = False  # The task belongs to a sweep.
 
     @property
     def directory(self) -> str:
@@ -63,40 +63,40 @@ class StoredFiles(Struct, frozen=True):
     data: dict[str, dict[str, int]]  # link path -> part name -> descriptor
     environment: int | None
     input: int | None
-    copy: Sequence[int]  # the index and packs that `FileTransfer.resume` references, if any
+    snapshot: Sequence[int]  # the index and packs that `FileTransfer.resume` references, if any
     after_files: int | None  # the results of upstream tasks: see after_files.py
     # The digest of each descriptor that the shim must verify. The worker already verified `snapshot` and `after_files`.
     names: dict[int, str]
 
     @classmethod
-    def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
+    def from_descriptors(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
         """Split the flat list of descriptors that the shim receives by purpose.
 
         The order is: sent archives, data set parts, environment, input, `after_files`, snapshot. `transfer` specifies
         which are present, so the list is parsed from the end.
         """
         plan = transfer.resume
-        copy_start = len(descriptors)
+        snapshot_start = len(descriptors)
         if plan is not None and plan.index:
-            copy_start -= 1 + len(plan.packs)  # A snapshot consists of its index and its packs.
-        rest = list(descriptors[:copy_start])
-        earlier_results = rest.pop() if transfer.after_files else None
-        input_file = rest.pop() if transfer.has_input else None
-        environment = rest.pop() if transfer.project is not None and transfer.project.environment else None
-        sent_count = len(rest) - sum(map(len, transfer.data.values()))
-        data_descriptors = iter(rest[sent_count:])
+            snapshot_start -= 1 + len(plan.packs)  # A snapshot consists of its index and its packs.
+        remaining = list(descriptors[:snapshot_start])
+        upstream_results = remaining.pop() if transfer.after_files else None
+        input_file = remaining.pop() if transfer.has_input else None
+        environment = remaining.pop() if transfer.project is not None and transfer.project.environment else None
+        sent_count = len(remaining) - sum(map(len, transfer.data.values()))
+        data_descriptors = iter(remaining[sent_count:])
         data = {
             link: dict(zip(parts, islice(data_descriptors, len(parts)), strict=True))
             for link, parts in transfer.data.items()
         }
         names = dict(zip(descriptors, transfer.names, strict=False))
         return cls(
-            send=rest[:sent_count],
+            send=remaining[:sent_count],
             data=data,
             environment=environment,
             input=input_file,
-            copy=descriptors[copy_start:],
-            after_files=earlier_results,
+            snapshot=descriptors[snapshot_start:],
+            after_files=upstream_results,
             names=names,
         )
 
@@ -139,14 +139,14 @@ class Staging:
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
                 with self.open_stored(descriptor) as archive:
-                    tree.unpack(archive, partial(self._note_sent, self._archive_names.get(descriptor, NO_ARCHIVE)))
+                    tree.unpack(archive, partial(self._record_sent, self._archive_names.get(descriptor, NO_ARCHIVE)))
         os.makedirs(os.path.join(self._directory, self._transfer.directory), exist_ok=True)
         self._sent_links = tree.links
         for name in (*tree.links, *tree.directories):
-            self._sent[name] = state_behind_link(f"{self._directory}/{name}")
+            self._sent[name] = link_target_state(f"{self._directory}/{name}")
 
-    def _note_sent(self, archive: str, name: str, status: os.stat_result) -> None:
-        self._sent[name] = state_of(status)
+    def _record_sent(self, archive: str, name: str, status: os.stat_result) -> None:
+        self._sent[name] = file_state(status)
         self._sent_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
@@ -159,23 +159,25 @@ class Staging:
         os.makedirs(f"{self._directory}/{inputs}", exist_ok=True)
         missing: list[str] = []
         missing_count = 0
-        with self.open_stored(descriptor) as joined:
-            for task in after_files.earlier_tasks(joined):
-                joined.seek(task.result_start)
-                manifest = read_manifest(joined, task.result_end)
-                added = self._unpack_results(joined, task, manifest, f"{inputs}/{task.directory}")
+        with self.open_stored(descriptor) as combined:
+            for task in after_files.index_upstream_archives(combined):
+                combined.seek(task.result_start)
+                manifest = read_manifest(combined, task.result_end)
+                added = self._unpack_results(combined, task, manifest, f"{inputs}/{task.directory}")
                 missing_count += manifest.unchanged_count - len(added)
                 names = (file.name for file in manifest.unchanged_files() if file not in added)
-                missing += islice((f"{after_files.DIRECTORY}/{task.directory}/{name}" for name in names), NAMED_MAX + 1)
+                missing += islice(
+                    (f"{after_files.DIRECTORY}/{task.directory}/{name}" for name in names), LISTED_NAMES_MAX + 1
+                )
         if missing_count > 0:
             self.missing_inputs_warning = (
                 f"{after_files.DIRECTORY}/ is missing {missing_count:,} of the matching files, "
                 "which an earlier task was "
-                f"sent and did not change: {short_list(missing, NAMED_MAX)}. If this task needs them, add --send"
+                f"sent and did not change: {short_list(missing, LISTED_NAMES_MAX)}. If this task needs them, add --send"
             )
 
     def _unpack_results(
-        self, joined: BinaryIO, task: after_files.EarlierTask, manifest: ResultManifest, target: str
+        self, combined: BinaryIO, task: after_files.UpstreamArchives, manifest: ResultManifest, target: str
     ) -> set[ManifestFile]:
         """Unpack one upstream task's results into the new directory `target`, and record them as sent.
 
@@ -187,39 +189,39 @@ class Staging:
         os.mkdir(f"{self._directory}/{target}")
         added = set()
 
-        def note_sent(name: str, status: os.stat_result) -> None:
-            self._note_sent(NO_ARCHIVE, f"{target}/{name}", status)
+        def record_sent(name: str, status: os.stat_result) -> None:
+            self._record_sent(NO_ARCHIVE, f"{target}/{name}", status)
 
         def is_taken(name: str) -> bool:
             return os.path.lexists(f"{self._directory}/{target}/{name}")
 
         with self.new_tree(f"{self._directory}/{target}") as tree:
-            for header, content in read_members(joined):
+            for header, content in read_members(combined):
                 parents, name = split_parents(result_name(header.name))
                 # Results contain no symlinks unless a malicious worker built the archive.
                 if not name or header.is_link:
                     continue
                 is_name_taken = parents and header.is_file and is_taken(name)
-                tree.add(header if is_name_taken else replace(header, name=name), content, note_sent)
+                tree.add(header if is_name_taken else replace(header, name=name), content, record_sent)
             for archive, start in task.sent_starts.items():
-                wanted = {name_text(file.sent_name): file for file in manifest.unchanged.get(archive, ())}
-                joined.seek(start)
-                for header, content in read_members(joined):
-                    file = wanted.get(header.name)
+                files_by_name = {name_text(file.sent_name): file for file in manifest.unchanged.get(archive, ())}
+                combined.seek(start)
+                for header, content in read_members(combined):
+                    file = files_by_name.get(header.name)
                     if file is not None and header.is_file and not is_taken(name := split_parents(file.name)[1]):
-                        tree.add(replace(header, name=name), content, note_sent)
+                        tree.add(replace(header, name=name), content, record_sent)
                         added.add(file)
         return added
 
     @contextlib.contextmanager
     def redirected_to(self, directory: str) -> Iterator[None]:
         """Temporarily unpack into another directory. Call `set_sent` once the files have been moved into place."""
-        own = self._directory
+        original = self._directory
         self._directory = directory
         try:
             yield
         finally:
-            self._directory = own
+            self._directory = original
 
     def set_sent(self, names: Sequence[str], applied: Collection[str]) -> None:
         """Replace the record of sent files for a resumed directory, in which only `names` are unmodified.
@@ -228,10 +230,10 @@ class Staging:
         A symlink to a regular file counts as unchanged only if that file is also in `names`.
         """
         self._sent_links = {name: self._sent_links[name] for name in names if name in self._sent_links}
-        states = {name: state_behind_link(f"{self._directory}/{name}") for name in names}
+        states = {name: link_target_state(f"{self._directory}/{name}") for name in names}
         unchanged = {state for name, state in states.items() if name not in self._sent_links}
-        gone = [name for name in applied if not os.path.lexists(f"{self._directory}/{name}")]
-        self._sent = {name: self._sent[name] for name in gone if name in self._sent}
+        deleted = [name for name in applied if not os.path.lexists(f"{self._directory}/{name}")]
+        self._sent = {name: self._sent[name] for name in deleted if name in self._sent}
         for name, state in states.items():
             mode = state[0]
             if state in unchanged or not stat.S_ISREG(mode):
@@ -249,7 +251,7 @@ class Staging:
             os.close(descriptor)
 
     @contextlib.contextmanager
-    def changes_as_sent(self) -> Iterator[None]:
+    def treat_changes_as_sent(self) -> Iterator[None]:
         """Treat files written inside the block as sent, so that build output does not count as the command's result."""
         before = dict(self._file_states())
         yield
@@ -262,27 +264,27 @@ class Staging:
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
             for name in (*directories, *files):
-                yield prefix + name, state_behind_link(f"{parent}/{name}")
+                yield prefix + name, link_target_state(f"{parent}/{name}")
 
-    def link_data(self, name: str, target: str, modified_ns: int | None, *, is_again: bool = False) -> None:
+    def link_data(self, name: str, target: str, modified_ns: int | None, *, is_resumed: bool = False) -> None:
         """Create a symlink to data shared with other tasks, and set its mtime if `modified_ns` is given.
 
         `is_resumed` is for an earlier attempt's directory. An existing symlink is replaced, but anything else that the
         command put there is left alone.
         """
         path = f"{self._directory}/{name}"
-        if is_again and os.path.lexists(path):
+        if is_resumed and os.path.lexists(path):
             if not os.path.islink(path):
                 return
             if os.readlink(path) == target:
-                _set_time(path, modified_ns)
+                _set_mtime(path, modified_ns)
                 return
             os.unlink(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
         if os.path.lexists(path):
             raise InvalidRequest(f"{name!r} is in --data and in --send: give it only once")
         os.symlink(target, path)
-        _set_time(path, modified_ns)
+        _set_mtime(path, modified_ns)
 
     def link_tree(self, source: str, destination: str, modified_ns: int | None, touched: Mapping[str, int]) -> None:
         """Copy a file or directory using hard links, like `cp -al`. Directories get `modified_ns`, if given.
@@ -296,10 +298,10 @@ class Staging:
             for name in os.listdir(source):
                 self.link_tree(f"{source}/{name}", f"{destination}/{name}", modified_ns, touched)
             shutil.copystat(source, destination)
-            _set_time(destination, modified_ns)
+            _set_mtime(destination, modified_ns)
         elif source in touched and stat.S_ISREG(mode):
             shutil.copy(source, destination)
-            _set_time(destination, touched[source])
+            _set_mtime(destination, touched[source])
         else:
             os.link(source, destination, follow_symlinks=False)
 
@@ -322,9 +324,10 @@ class Staging:
         search.run()
         self.has_matched_all = not search.unmatched
         self.manifest = search.manifest(self._sent_archives)
-        if self._transfer.is_entry:  # Array tasks share their sent files, so no single one may report changes to them.
+        # Array tasks share their sent files, so no single one may report changes to them.
+        if self._transfer.is_array_task:
             self.manifest = self.manifest.summary()
-        followed = (link.member for link in search.links if link.behind)
+        followed = (link.member for link in search.links if link.matched_names)
         self._result_paths = [member.path for member in (*search.changed.values(), *followed)]
         if search.unmatched and status == 0:  # After a failure, this warning would be redundant.
             hint = "; files of --data are never returned" if self._transfer.data else ""
@@ -338,7 +341,7 @@ class Staging:
         """
         results = (path for path in self._result_paths if with_results and os.access(path, os.R_OK))
         links = {name: header.target for name, header in self._sent_links.items()}
-        return KnownFiles(self._sent, links, [state_behind_link(path) for path in results])
+        return KnownFiles(self._sent, links, [link_target_state(path) for path in results])
 
     def require_space(self, archives: Sequence[int]) -> None:
         """Raise OSError unless the disk has space for a copy of these open files. Each file counts once."""
@@ -356,10 +359,10 @@ class Staging:
     def open_stored(self, descriptor: int) -> contextlib.AbstractContextManager[BinaryIO]:
         """Open a stored file for reading. If its digest is known, closing verifies it and may raise FilesDamaged."""
         if descriptor in self._archive_names:
-            return verified(descriptor, self._archive_names[descriptor])
+            return open_verified(descriptor, self._archive_names[descriptor])
         return open(descriptor, "rb", closefd=False)
 
 
-def _set_time(path: str, modified_ns: int | None) -> None:
+def _set_mtime(path: str, modified_ns: int | None) -> None:
     if modified_ns is not None:
         os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)

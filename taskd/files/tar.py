@@ -98,7 +98,7 @@ def encode(header: Header) -> bytes:
     if size > _NUMBER_MAX:
         records += _pax_record(b"size", b"%d" % size)
         size = 0
-    block = _block(name, header.mode & PERMISSIONS, size, seconds, _FLAGS[stat.S_IFMT(header.mode)], target)
+    block = _encode_block(name, header.mode & PERMISSIONS, size, seconds, _FLAGS[stat.S_IFMT(header.mode)], target)
     if not records:
         return block
     return _pax_block(len(records)) + records + padding(len(records)) + block
@@ -107,17 +107,17 @@ def encode(header: Header) -> bytes:
 @lru_cache(maxsize=256)
 def _pax_block(size: int) -> bytes:
     """Encode the header block that precedes `size` bytes of pax records."""
-    return _block(b"././@PaxHeader", mode=0, size=size, seconds=0, flag=_PAX, target=b"")
+    return _encode_block(b"././@PaxHeader", mode=0, size=size, seconds=0, flag=_PAX, target=b"")
 
 
-def _block(name: bytes, mode: int, size: int, seconds: int, flag: bytes, target: bytes) -> bytes:
+def _encode_block(name: bytes, mode: int, size: int, seconds: int, flag: bytes, target: bytes) -> bytes:
     """Encode one ustar header block. Its checksum is computed with spaces in the checksum field."""
     numbers = (b"%07o" % mode, _NO_OWNER, _NO_OWNER, b"%011o" % size, b"%011o" % seconds)
     block = _FIELDS.pack(name, *numbers, _NO_CHECKSUM, flag, target, _USTAR, b"")
-    return b"%s%06o\0 %s" % (block[: _CHECKSUM.start], _sum_of(block), block[_CHECKSUM.stop :])
+    return b"%s%06o\0 %s" % (block[: _CHECKSUM.start], _byte_sum(block), block[_CHECKSUM.stop :])
 
 
-def _sum_of(block: bytes) -> int:
+def _byte_sum(block: bytes) -> int:
     """Sum a block's bytes for its checksum. Most are zero, and dropping those first is faster."""
     return sum(block.translate(None, b"\0"))
 
@@ -133,20 +133,20 @@ def headers(file: BinaryIO) -> Iterator[Header]:
     """Yield each member's header. The caller must read the content and padding after each. Raises ProtocolError."""
     extended: dict[bytes, bytes] = {}  # values from pax or GNU extension headers, which override the next header
     while (block := read_exactly(file, BLOCK_BYTES)) != END[:BLOCK_BYTES]:
-        flag, name, mode, size, seconds, target = _read_block(block)
+        flag, name, mode, size, seconds, target = _parse_block(block)
         if flag == _PAX or flag in _GNU_KEYS:
             if not 0 <= size <= EXTENSION_BYTES_MAX or len(extended) > PAX_KEYS_MAX:
                 raise ProtocolError("the archive is damaged: a size in it is impossible")
             data = read_exactly(file, size + -size % BLOCK_BYTES)[:size]
-            extended |= _pax_records(data) if flag == _PAX else {_GNU_KEYS[flag]: _until_nul(data)}
+            extended |= _parse_pax_records(data) if flag == _PAX else {_GNU_KEYS[flag]: _until_nul(data)}
             continue
         if flag in _UNSUPPORTED_FLAGS or b"sparse" in b" ".join(extended):
             raise ProtocolError("the archive has hard links or sparse files: use `tar --hard-dereference`, without -S")
 
         name = extended.get(b"path", name)
         target = extended.get(b"linkpath", target)
-        size = _billionths(extended[b"size"]) // NS_PER_S if b"size" in extended else size
-        modified_ns = _billionths(extended[b"mtime"]) if b"mtime" in extended else seconds * NS_PER_S
+        size = _parse_decimal_nanos(extended[b"size"]) // NS_PER_S if b"size" in extended else size
+        modified_ns = _parse_decimal_nanos(extended[b"mtime"]) if b"mtime" in extended else seconds * NS_PER_S
         extended = {}
 
         if not 0 <= size <= FILE_BYTES_MAX or len(name) > PATH_BYTES_MAX or len(target) > PATH_BYTES_MAX:
@@ -160,15 +160,15 @@ def headers(file: BinaryIO) -> Iterator[Header]:
 
 
 @lru_cache(maxsize=8)  # Most pax headers in an archive start with the same block.
-def _read_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
+def _parse_block(block: bytes) -> tuple[bytes, bytes, int, int, int, bytes]:
     """Parse a header block into (type flag, name, mode, size, mtime, link target). Raises ProtocolError."""
-    name, mode, _, _, size, seconds, checksum, flag, target, form, prefix = _FIELDS.unpack(block)
-    if _number(checksum) != _sum_of(block) - sum(checksum) + sum(_NO_CHECKSUM):
+    name, mode, _, _, size, seconds, checksum, flag, target, magic, prefix = _FIELDS.unpack(block)
+    if _parse_number(checksum) != _byte_sum(block) - sum(checksum) + sum(_NO_CHECKSUM):
         raise ProtocolError("this is not a tar archive: a checksum is wrong")
     name = _until_nul(name)
-    if form == _USTAR and prefix[0]:
+    if magic == _USTAR and prefix[0]:
         name = _until_nul(prefix) + b"/" + name
-    return flag, name, _number(mode), _number(size), _number(seconds), _until_nul(target)
+    return flag, name, _parse_number(mode), _parse_number(size), _parse_number(seconds), _until_nul(target)
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:
@@ -182,7 +182,7 @@ def _until_nul(field: bytes) -> bytes:
     return field.partition(b"\0")[0]
 
 
-def _number(field: bytes) -> int:
+def _parse_number(field: bytes) -> int:
     """Parse an octal field, or the binary form that GNU tar uses for large values. Raises ProtocolError."""
     if field[0] >= 0x80:
         return int.from_bytes(field[1:]) if field[0] == 0x80 else int.from_bytes(field, signed=True)
@@ -192,26 +192,26 @@ def _number(field: bytes) -> int:
         raise ProtocolError("this is not a tar archive: a number cannot be read") from None
 
 
-def _billionths(text: bytes) -> int:
+def _parse_decimal_nanos(text: bytes) -> int:
     """Parse a decimal pax value and scale it by 10**9. Raises ProtocolError."""
-    found = _PAX_NUMBER.fullmatch(text)
-    if found is None:
+    match = _PAX_NUMBER.fullmatch(text)
+    if match is None:
         raise ProtocolError("the archive is damaged: a size or a time in it is not a number")
-    return int(found[1] + (found[2] or b"").ljust(9, b"0")[:9])
+    return int(match[1] + (match[2] or b"").ljust(9, b"0")[:9])
 
 
-def _pax_records(data: bytes) -> dict[bytes, bytes]:
+def _parse_pax_records(data: bytes) -> dict[bytes, bytes]:
     """Parse the `LENGTH KEY=VALUE` records of a pax header. Raises ProtocolError."""
-    damaged = "the archive is damaged: a pax header in it cannot be read"
+    error_message = "the archive is damaged: a pax header in it cannot be read"
     records = {}
     while data:
         start = _PAX_RECORD.match(data)
         if start is None:
-            raise ProtocolError(damaged)
+            raise ProtocolError(error_message)
         digits, key = start.groups()
         length = int(digits)  # of the whole record, including its newline
         if not start.end() < length <= len(data):
-            raise ProtocolError(damaged)
+            raise ProtocolError(error_message)
         records[key] = data[start.end() : length - 1]
         data = data[length:]
     return records

@@ -14,10 +14,10 @@ from typing import BinaryIO, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.checkpoints import CopyId
-from taskd.core.tasks.spec import ReturnedFiles, encodable
-from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, message_in
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
+from taskd.core.tasks.checkpoints import SnapshotId
+from taskd.core.tasks.spec import ReturnedFiles, escape_surrogates
+from taskd.errors import Conflict, DiskFull, NotFound, TaskdError, Unavailable, error_message_from_response
+from taskd.files.archive import GZIP_WBITS, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, WriteArchive
 from taskd.files.manifest import NO_MANIFEST, ResultManifest
 from taskd.files.results import pack_results, result_name
 from taskd.files.staging import FileTransfer
@@ -25,8 +25,8 @@ from taskd.protocol.messages import COMPRESSED_BYTES_MAX, OptionalArchiveName
 
 # Check for space in the store before reading more than this. A sparse file can be petabytes long.
 UNCHECKED_BYTES_MAX = 256 << 20
-PROGRESS_S = 0.5
-COPY_HEADER = "X-Taskd-Copy"  # The archive belongs to a `resume` task: see CopyId.
+PROGRESS_INTERVAL_S = 0.5
+SNAPSHOT_HEADER = "X-Taskd-Copy"  # The archive belongs to a `resume` task: see SnapshotId.
 _ERRORS: dict[int, type[TaskdError]] = {404: NotFound, 409: Conflict, 429: Unavailable, 503: Unavailable, 507: DiskFull}
 
 Step = Literal["packs", "sends"]
@@ -41,7 +41,7 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
     first_name: str
     step: Step
     fraction: float  # of this step, from 0 to 1; nonzero only if there was progress since the last report
-    waits_because: str = ""
+    wait_reason: str = ""
     is_store_full: bool = False
     part: int = 0  # A snapshot has several parts, and `fraction` restarts for each.
     archive: OptionalArchiveName = ""  # the result archive, while the store is receiving it
@@ -49,7 +49,7 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
     def waiting(self, error: TaskdError) -> DeliveryProgress:
         """Return a report that the upload has stalled because of this error."""
         is_store_full = isinstance(error, DiskFull)
-        return replace(self, step="sends", fraction=0.0, waits_because=error.message, is_store_full=is_store_full)
+        return replace(self, step="sends", fraction=0.0, wait_reason=error.message, is_store_full=is_store_full)
 
 
 class StoreConnection:
@@ -58,9 +58,9 @@ class StoreConnection:
     Methods raise OSError and TaskdError. Unavailable and DiskFull are retryable.
     """
 
-    def __init__(self, transfer: FileTransfer, copy: CopyId | None) -> None:
+    def __init__(self, transfer: FileTransfer, snapshot_id: SnapshotId | None) -> None:
         self._transfer = transfer
-        self._copy_id = copy
+        self._snapshot_id = snapshot_id
         self._socket: socket.socket | None = None
 
     def interrupt(self) -> None:
@@ -77,33 +77,37 @@ class StoreConnection:
         status = 503  # used if the file server is unreachable
         text = b""
         with contextlib.suppress(ConnectionError, FileNotFoundError):
-            status, text = self._exchange(self._head(method, name, size_bytes), write)
+            status, text = self._exchange(self._build_request_head(method, name, size_bytes), write)
         if status != 200:
-            problem = message_in(json.loads(text)) if text[:1] == b"{" else "the local daemon is not responding"
-            raise _ERRORS.get(status, TaskdError)(problem)
+            message = (
+                error_message_from_response(json.loads(text))
+                if text[:1] == b"{"
+                else "the local daemon is not responding"
+            )
+            raise _ERRORS.get(status, TaskdError)(message)
 
-    def _head(self, method: str, name: str, size_bytes: int) -> bytes:
+    def _build_request_head(self, method: str, name: str, size_bytes: int) -> bytes:
         lines = [f"{method} /v1/files/{name} HTTP/1.0", "Host: taskd", f"Authorization: Bearer {self._transfer.key}"]
         lines.append(f"Content-Length: {size_bytes}")
         if size_bytes:
             lines.append("Expect: 100-continue")
-        if self._copy_id is not None:
-            lines.append(f"{COPY_HEADER}: {self._copy_id.text}")
+        if self._snapshot_id is not None:
+            lines.append(f"{SNAPSHOT_HEADER}: {self._snapshot_id.text}")
         return "\r\n".join([*lines, "", ""]).encode()
 
     def _exchange(self, head: bytes, write: WriteArchive) -> tuple[int, bytes]:
         """Send the head, then the body after "100 Continue". Return the final response's status and body."""
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as response:
             self._socket = connection
             connection.connect(self._transfer.socket)
             connection.sendall(head)
-            status, body = _read_response(answer)
+            status, body = _read_response(response)
             if status != 100:
                 return status, body
             # If the daemon stops reading, its response explains why.
             with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
                 write(request)
-            return _read_response(answer)
+            return _read_response(response)
 
 
 class ResultUpload:
@@ -114,27 +118,27 @@ class ResultUpload:
         on_progress: Called during the transfer and before each wait.
         wait: Called with the error while a daemon, a scheduler or disk space is unavailable. It sleeps before the next
             try, or raises to give up.
-        snapshot_id: For a `resume` task: see CopyId.
+        snapshot_id: For a `resume` task: see SnapshotId.
     """
 
     def __init__(
         self,
         transfer: FileTransfer,
-        found: Sequence[Member],
+        members: Sequence[Member],
         on_progress: Callable[[DeliveryProgress], object],
         wait: Wait,
-        copy: CopyId | None = None,
+        snapshot_id: SnapshotId | None = None,
         manifest: ResultManifest = NO_MANIFEST,
     ) -> None:
-        self._connection = StoreConnection(transfer, copy)
-        self._members = found
+        self._connection = StoreConnection(transfer, snapshot_id)
+        self._members = members
         self._manifest = manifest
         self._on_progress = on_progress
         self._wait = wait
-        first_name = encodable(result_name(found[0].name)) if found else "the list of its files"
+        first_name = escape_surrogates(result_name(members[0].name)) if members else "the list of its files"
         self._progress = DeliveryProgress(
-            files=len(found) or 1,
-            size_bytes=sum(member.size for member in found),
+            files=len(members) or 1,
+            size_bytes=sum(member.size for member in members),
             first_name=first_name,
             step="packs",
             fraction=0.0,
@@ -153,13 +157,13 @@ class ResultUpload:
         if size_bytes > UNCHECKED_BYTES_MAX:
             self._store(SIZE_CHECK_NAME, size_bytes, lambda _: None)
         pack = partial(pack_results, self._members, warn=cache(warn), manifest=self._manifest)
-        start = _FirstBytes()
-        archive = HashingWriter(_ProgressSink(start, size_bytes, partial(self._report, "packs")))
+        prefix = _PrefixBuffer()
+        archive = HashingWriter(_ProgressSink(prefix, size_bytes, partial(self._report, "packs")))
         count = pack(archive)
         if self._members and not count:
             return None
         if archive.bytes <= INLINE_BYTES_MAX:
-            compressed = zlib.compress(start.content, wbits=GZIP)
+            compressed = zlib.compress(prefix.content, wbits=GZIP_WBITS)
             if len(compressed) <= COMPRESSED_BYTES_MAX:
                 return ReturnedFiles(archive.name, archive.bytes, count, compressed)
         self._store(archive.name, archive.bytes, pack)
@@ -170,7 +174,9 @@ class ResultUpload:
 
         The leader verifies the bytes against the digest `name`. A mismatch means that a file changed after hashing.
         """
-        changed = TaskdError("a file changed while it was being sent: copy it into the task's directory first")
+        file_changed_error = TaskdError(
+            "a file changed while it was being sent: copy it into the task's directory first"
+        )
 
         def send(request: Sink) -> None:
             report = partial(self._report, "sends", archive=name)
@@ -178,7 +184,7 @@ class ResultUpload:
             sent = _ProgressSink(request, size_bytes, report)
             pack(sent)
             if sent.done_bytes != size_bytes:
-                raise changed
+                raise file_changed_error
             report(1.0)
 
         self._report("sends", 0.0)
@@ -186,7 +192,7 @@ class ResultUpload:
             try:
                 return self._connection.request("PUT", name, size_bytes, send)
             except Conflict:
-                raise changed from None
+                raise file_changed_error from None
             except (Unavailable, DiskFull) as error:
                 self._on_progress(self._progress.waiting(error))
                 self._wait(error)
@@ -195,8 +201,8 @@ class ResultUpload:
         self._on_progress(replace(self._progress, step=step, fraction=fraction, archive=archive))
 
 
-class CopyUpload:
-    """Uploads the archives of one snapshot. Implements CopyStore.
+class SnapshotUpload:
+    """Uploads the archives of one snapshot. Implements SnapshotStore.
 
     `on_progress` and `wait` are as in ResultUpload.
     """
@@ -212,7 +218,7 @@ class CopyUpload:
         self._wait = wait
         self._progress = DeliveryProgress(files=0, size_bytes=0, first_name="", step="packs", fraction=0.0)
         self._read_bytes = 0
-        self._report_at = time.monotonic() + PROGRESS_S
+        self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._error: TaskdError | None = None
 
     def abort(self, error: TaskdError) -> None:
@@ -228,13 +234,13 @@ class CopyUpload:
         self._raise_if_aborted()
         self._read_bytes += size_bytes
         if time.monotonic() >= self._report_at:
-            self._report_at = time.monotonic() + PROGRESS_S
-            self._begin_part(self._read_bytes)
+            self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
+            self._start_part(self._read_bytes)
             self._report("packs", 1.0)
 
-    def check_room(self, size_bytes: int) -> None:
+    def check_space(self, size_bytes: int) -> None:
         """Ask the store whether this many bytes fit, without sending any. Waits or raises if they do not."""
-        self._begin_part(size_bytes)
+        self._start_part(size_bytes)
         self._request("PUT", SIZE_CHECK_NAME, size_bytes)
 
     def put(self, size_bytes: int, write: WriteArchive) -> str:
@@ -244,7 +250,7 @@ class CopyUpload:
             write(_ProgressSink(request, size_bytes, partial(self._report, "sends")))
             self._report("sends", 1.0)
 
-        self._begin_part(size_bytes)
+        self._start_part(size_bytes)
         archive = HashingWriter()
         write(_ProgressSink(archive, size_bytes, partial(self._report, "packs")))
         self._report("sends", 0.0)
@@ -273,7 +279,7 @@ class CopyUpload:
                 self._on_progress(self._progress.waiting(error))
                 self._wait(error)
 
-    def _begin_part(self, size_bytes: int) -> None:
+    def _start_part(self, size_bytes: int) -> None:
         """Start reporting progress for a new part of the snapshot."""
         self._progress = replace(self._progress, size_bytes=size_bytes, part=self._progress.part + 1)
 
@@ -294,17 +300,17 @@ class _ProgressSink:
         self._total_bytes = total_bytes
         self._report = report
         self.done_bytes = 0
-        self._report_at = time.monotonic() + PROGRESS_S
+        self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
 
     def write(self, data: bytes, /) -> None:
         self._file.write(data)
         self.done_bytes += len(data)
         if (now := time.monotonic()) >= self._report_at:
-            self._report_at = now + PROGRESS_S
+            self._report_at = now + PROGRESS_INTERVAL_S
             self._report(self.done_bytes / max(self.done_bytes, self._total_bytes))
 
 
-class _FirstBytes:
+class _PrefixBuffer:
     """Keeps the start of an archive, which is all of it if the archive is small enough to inline."""
 
     content = b""
@@ -314,13 +320,13 @@ class _FirstBytes:
             self.content += data
 
 
-def _read_response(answer: BinaryIO) -> tuple[int, bytes]:
+def _read_response(response: BinaryIO) -> tuple[int, bytes]:
     """Read the status and body of the next HTTP response. A closed connection counts as 503."""
-    _, _, status = answer.readline().partition(b" ")
+    _, _, status = response.readline().partition(b" ")
     length = 0
-    while header := answer.readline().strip():
+    while header := response.readline().strip():
         name, _, value = header.partition(b":")
         if name.lower() == b"content-length":
             length = int(value)
-    body = answer.read(length)
+    body = response.read(length)
     return int(status[:3] or 503), body if len(body) == length else b""

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 from taskd.errors import FilesDamaged, ProtocolError
 from taskd.files.archive import READ_BYTES, HashingWriter
 
-PART_BYTES = 1 << 20
+READ_CHUNK_BYTES = 1 << 20
 
 
 class VerifyingReader(io.FileIO):
@@ -29,24 +29,24 @@ class VerifyingReader(io.FileIO):
     def readinto(self, buffer: Any) -> int:
         """See io.RawIOBase. Raises FilesDamaged, OSError."""
         start = self.tell()
-        part = self.read_at(start, len(buffer))
-        buffer[: len(part)] = part
-        self.seek(start + len(part))
-        return len(part)
+        chunk = self.read_at(start, len(buffer))
+        buffer[: len(chunk)] = chunk
+        self.seek(start + len(chunk))
+        return len(chunk)
 
     def read_at(self, start: int, size: int) -> bytes:
         """Read at an offset without moving the position, and hash any bytes that continue the hashed prefix.
 
         Raises FilesDamaged, OSError.
         """
-        part = read_stored(self.fileno(), self._name, start, size)
+        chunk = read_stored(self.fileno(), self._name, start, size)
         if start <= self._hasher.bytes:
-            self._hasher.write(part[self._hasher.bytes - start :])
-        return part
+            self._hasher.write(chunk[self._hasher.bytes - start :])
+        return chunk
 
     def read_unhashed(self) -> bytes:
         """Read and hash the next unhashed chunk. Returns b"" at EOF. Raises FilesDamaged, OSError."""
-        return self.read_at(self._hasher.bytes, PART_BYTES)
+        return self.read_at(self._hasher.bytes, READ_CHUNK_BYTES)
 
     def verify(self) -> None:
         """Hash the rest of the file. Raises FilesDamaged if the digest does not match its name, or OSError."""
@@ -56,7 +56,7 @@ class VerifyingReader(io.FileIO):
             raise FilesDamaged(f"a copy of the files {self._name} is damaged")
 
 
-def read_stored(descriptor: int, name: str, start: int, size: int = PART_BYTES) -> bytes:
+def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:
     """Read a range of a stored file. Raises FilesDamaged on a disk read error (EIO), otherwise OSError."""
     try:
         return os.pread(descriptor, size, start)
@@ -67,7 +67,7 @@ def read_stored(descriptor: int, name: str, start: int, size: int = PART_BYTES) 
 
 
 @contextlib.contextmanager
-def verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
+def open_verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
     """Yield a stored file for reading. Raises FilesDamaged afterwards if the file does not match its name.
 
     The file is also verified if the block fails, because damage can cause any kind of unpacking error.

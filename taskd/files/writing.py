@@ -9,10 +9,10 @@ import stat
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from taskd.files.archive import BACKUP_NAME, OURS
+from taskd.files.archive import BACKUP_NAME, RESERVED_PREFIX
 from taskd.files.tar import PERMISSIONS, READ_BY_OTHERS, Header
 
-SYNCED_SINGLY_MAX = 100  # For more files, syncing the whole file system is faster.
+INDIVIDUAL_FSYNCS_MAX = 100  # For more files, syncing the whole file system is faster.
 
 OnBytes = Callable[[int], object]
 
@@ -20,10 +20,10 @@ OnBytes = Callable[[int], object]
 def write_content(descriptor: int, content: Iterable[bytes], on_bytes: OnBytes) -> None:
     """Write chunks to a descriptor, calling `on_bytes` with each chunk's size. Raises ProtocolError, OSError."""
     written = 0
-    for piece in content:
-        written = os.write(descriptor, piece)
-        while written < len(piece):
-            written += os.write(descriptor, piece[written:])
+    for chunk in content:
+        written = os.write(descriptor, chunk)
+        while written < len(chunk):
+            written += os.write(descriptor, chunk[written:])
         on_bytes(written)
     if not written:
         on_bytes(0)  # A million empty files take time too.
@@ -41,21 +41,21 @@ def replace_file(
     Raises ProtocolError, and OSError with `path` as its file name.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    permissions = header.mode & PERMISSIONS & _allowed_by(path)
+    permissions = header.mode & PERMISSIONS & _replacement_mode_mask(path)
     if sys.platform == "win32":  # On Windows, a read-only file could not be replaced later.
         flags |= os.O_BINARY
         permissions = 0o666
-    with _renamed_to(path) as temporary:
+    with _atomic_replacement(path) as temporary:
         descriptor = os.open(temporary, flags, permissions)
         try:
             with contextlib.suppress(OSError):  # There is no existing file, or the file system has no permissions.
-                is_alike = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
-                if sys.platform != "win32" and is_alike:
+                has_same_type_and_owner = _type_and_owners(os.lstat(path)) == _type_and_owners(os.fstat(descriptor))
+                if sys.platform != "win32" and has_same_type_and_owner:
                     os.fchmod(descriptor, permissions)
             write_content(descriptor, content, on_bytes=lambda _: None)
         finally:
             os.close(descriptor)
-        _set_time_if_allowed(temporary, header.modified_ns)
+        _set_mtime_if_allowed(temporary, header.modified_ns)
         before_replace()
 
 
@@ -67,15 +67,15 @@ def update_metadata(path: str, header: Header) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
         return
-    permissions = header.mode & PERMISSIONS & _allowed_by(path)
+    permissions = header.mode & PERMISSIONS & _replacement_mode_mask(path)
     if sys.platform != "win32" and permissions != stat.S_IMODE(status.st_mode):
         with contextlib.suppress(OSError):  # Another user owns the file, or the file system has no permissions.
             os.chmod(path, permissions)
     if status.st_mtime_ns != header.modified_ns:
-        _set_time_if_allowed(path, header.modified_ns)
+        _set_mtime_if_allowed(path, header.modified_ns)
 
 
-def _set_time_if_allowed(path: str, modified_ns: int) -> None:
+def _set_mtime_if_allowed(path: str, modified_ns: int) -> None:
     """Set the mtime if permitted. Only the owner may, and a Windows share or USB disk may assign another owner."""
     try:
         os.utime(path, ns=(modified_ns, modified_ns))
@@ -84,7 +84,7 @@ def _set_time_if_allowed(path: str, modified_ns: int) -> None:
             raise
 
 
-def _allowed_by(path: str) -> int:
+def _replacement_mode_mask(path: str) -> int:
     """Return the permission mask for a file that replaces `path`, so that other users gain no access.
 
     Anyone who can read the old file may execute the new one. If there is no old file, all permissions are allowed.
@@ -104,7 +104,7 @@ def _type_and_owners(status: os.stat_result) -> tuple[int, int, int]:
 def make_durable(paths: Collection[str]) -> None:
     """Sync these files and their directory entries to disk. Raises OSError if a write failed."""
     directories = set() if sys.platform == "win32" else {os.path.dirname(os.path.abspath(path)) for path in paths}
-    if sys.platform == "linux" and len(paths) > SYNCED_SINGLY_MAX:
+    if sys.platform == "linux" and len(paths) > INDIVIDUAL_FSYNCS_MAX:
         from taskd.util.system.linux import sync_file_system  # noqa: PLC0415 # That module only loads on Linux.
 
         for directory in {os.stat(it).st_dev: it for it in directories if os.path.isdir(it)}.values():
@@ -129,10 +129,10 @@ def _sync(path: str, sync: Callable[[int], None]) -> None:
 
 
 @contextlib.contextmanager
-def _renamed_to(path: str) -> Iterator[str]:
+def _atomic_replacement(path: str) -> Iterator[str]:
     """Yield a temporary path in the same directory. If the block succeeds, that file replaces `path`."""
     parent = os.path.dirname(path)
-    temporary = os.path.join(parent, f"{OURS}{os.urandom(8).hex()}")
+    temporary = os.path.join(parent, f"{RESERVED_PREFIX}{os.urandom(8).hex()}")
     try:
         if not os.path.isdir(parent):
             os.makedirs(parent, exist_ok=True)

@@ -34,10 +34,10 @@ import msgspec
 
 from taskd.config.settings import Config
 from taskd.core.tasks.archives import AbsentArchives, Deletion
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.errors import Conflict, DiskFull, FilesDeleted, NotFound, TooLarge
 from taskd.files.archive import HashingWriter
-from taskd.files.eviction import free_bytes_wanted
+from taskd.files.eviction import target_free_bytes
 from taskd.fileserver.tombstones import Tombstones
 from taskd.schema.cluster import FileStore, OwnerFiles
 from taskd.schema.tasks import ArchiveName
@@ -47,29 +47,29 @@ from taskd.util.formats.sizes import format_size
 from taskd.util.system.private_files import sync_directory
 
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
-UNNAMED_S = 3600.0
-FOR_EVER_S = 3660 * 86_400.0  # Archive retention when finished tasks are kept forever.
+UNREFERENCED_TTL_S = 3600.0
+FOREVER_S = 3660 * 86_400.0  # Archive retention when finished tasks are kept forever.
 RELEASED_UTC = 0.0  # Last-use time given to a released archive, so that it counts as expired.
 EXPIRED_UTC = 1.0  # Like RELEASED_UTC, but finished tasks also keep the archive alive.
 SPARE_UTC = 2.0  # Like EXPIRED_UTC, for an archive referenced only by an older snapshot.
 DISK_SHARE = 0.25  # Fraction of the disk that a store may fill, unless files_max is set.
 USER_SHARE = 0.75  # One user's share of the space not used by others, so that the next user always finds some.
-USERS_SENT_SHARE = 0.85  # Fraction of the store that users' uploads may fill. Administrators can upload more.
+USER_UPLOADS_SHARE = 0.85  # Fraction of the store that users' uploads may fill. Administrators can upload more.
 # Fraction of the store that submitted files may fill. The rest is reserved for results.
-SENT_SHARE = 0.9
+SUBMITTED_SHARE = 0.9
 # Fraction of the store that one machine with only a worker key may fill. See attempt_claims.py for exemptions.
-SOURCE_SHARE = 0.25
-FILE_BYTES = 4096  # Charged per archive on top of its content, which also bounds the number of archives.
+MACHINE_SHARE = 0.25
+FILE_OVERHEAD_BYTES = 4096  # Charged per archive on top of its content, which also bounds the number of archives.
 SENDER_SUFFIX = ".sender"
-RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
+RECOUNT_INTERVAL_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # Limits the usage report, because a worker key can invent any number of owners.
-FREE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
+FREE_SPACE_ADVICE = "Fetch finished results, and delete them with `taskd clean ID`. Or raise files_max"
 DATABASE_MARGIN = 2  # Evictable archives leave this multiple of the database's minimum free space unused.
 FREE_INODES_MIN = 100  # Eviction starts below this.
 RECOUNT_BYTES = 1 << 20  # Always recount a cache that seems too full for an archive larger than this.
 UNSYNCED_BYTES_MAX = 1 << 30  # The final fsync shows no progress, so it must not take minutes.
 _WHOLE_STORE = "it"  # quota name in the "store is full" message
-_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+_NEW_FILE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
 class Sender(NamedTuple):
@@ -78,7 +78,7 @@ class Sender(NamedTuple):
     user: str = ""
     is_admin: bool = False
     machine: str = ""
-    copy: str = ""  # the serialized CopyId, if a `resume` task uploaded the archive
+    snapshot: str = ""  # the serialized SnapshotId, if a `resume` task uploaded the archive
 
     @property
     def is_limited(self) -> bool:
@@ -102,22 +102,22 @@ def parse_sender(text: str | bytes) -> Sender:
         return NO_SENDER
 
 
-OldKind = Literal["states", "results"]
+EvictableKind = Literal["states", "results"]
 
 
-class OldArchive(NamedTuple):
+class EvictableArchive(NamedTuple):
     """A result or final snapshot that is past its retention and is kept only until its space is needed."""
 
     name: ArchiveName
-    kind: OldKind
+    kind: EvictableKind
     owner: str
-    ended_utc: float  # when its task finished
+    finished_utc: float  # when its task finished
     size_bytes: int  # includes FILE_OVERHEAD_BYTES
 
     @property
-    def rank(self) -> tuple[bool, float]:
+    def eviction_order(self) -> tuple[bool, float]:
         """The sort key for evicting one owner's archives: states before results, oldest first."""
-        return self.kind == "results", self.ended_utc
+        return self.kind == "results", self.finished_utc
 
 
 class ArchiveStore:
@@ -126,16 +126,18 @@ class ArchiveStore:
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
         self.node_name = config.node.name or os.uname().nodename
         self.tombstones = Tombstones(directory)
-        self.old_bytes = Counter[str]()  # by owner; maintained by the evictor
+        self.evictable_bytes = Counter[str]()  # by owner; maintained by the evictor
         self.worker_evictable_bytes = 0  # bytes that a worker in the same daemon could delete; set by the evictor
         self._directory = directory
-        self._old_folders: dict[OldKind, Path] = {kind: directory / f"old-{kind}" for kind in get_args(OldKind)}
-        self._folders = (directory, *self._old_folders.values())
-        self._old_archive_cache: dict[str, OldArchive] = {}  # avoids rereading senders in `list_evictable`
+        self._evictable_directories: dict[EvictableKind, Path] = {
+            kind: directory / f"old-{kind}" for kind in get_args(EvictableKind)
+        }
+        self._all_directories = (directory, *self._evictable_directories.values())
+        self._evictable_cache: dict[str, EvictableArchive] = {}  # avoids rereading senders in `list_evictable`
         self._uploads: set[Upload] = set()
         self._files_max = config.node.files_max
         self.free_min_bytes = config.scheduler.free_disk_min_bytes
-        self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
+        self._retention_s = config.scheduler.finished_age_max or FOREVER_S
         self._is_cache = is_cache
         self._sizes_and_senders: dict[str, tuple[int, Sender]] = {}  # file name -> (size on disk, sender)
         # Bytes used, by (machine, user). None is the total over all machines or all users.
@@ -147,15 +149,15 @@ class ArchiveStore:
         """`[node] files_max`, or its default. Raises OSError."""
         if self._files_max:
             return self._files_max
-        disk = self._disk()
+        disk = self._disk_stats()
         return int(disk.f_blocks * disk.f_frsize * DISK_SHARE)
 
     @property
     def count_max(self) -> int:
         """The maximum number of archives. Raises OSError."""
-        return self.bytes_max // FILE_BYTES
+        return self.bytes_max // FILE_OVERHEAD_BYTES
 
-    def _disk(self) -> os.statvfs_result:
+    def _disk_stats(self) -> os.statvfs_result:
         # The directory may be a separate mount. If it is missing, do not create it: that would fail on a full disk.
         return os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
 
@@ -171,43 +173,46 @@ class ArchiveStore:
     def path(self, name: str) -> Path:
         """Return an archive's path. The file may not exist."""
         assert NAME.fullmatch(name), name
-        return next((folder / name for folder in self._folders if (folder / name).exists()), self._directory / name)
+        return next(
+            (directory / name for directory in self._all_directories if (directory / name).exists()),
+            self._directory / name,
+        )
 
     def sender(self, name: str) -> Sender:
         """Return the sender who is charged for an archive."""
-        for folder in self._folders:  # A power failure may have left the archive and its sender file apart.
+        for directory in self._all_directories:  # A power failure may have left the archive and its sender file apart.
             with contextlib.suppress(OSError):
-                return parse_sender((folder / f"{name}{SENDER_SUFFIX}").read_bytes())
+                return parse_sender((directory / f"{name}{SENDER_SUFFIX}").read_bytes())
         return NO_SENDER
 
-    def copy_id(self, name: str) -> CopyId | None:
+    def snapshot_id(self, name: str) -> SnapshotId | None:
         """Return the ID of the snapshot that an archive was first uploaded for, or None for other archives."""
-        return CopyId.parse(self.sender(name).copy)
+        return SnapshotId.parse(self.sender(name).snapshot)
 
     def all(self) -> list[tuple[str, float, int]]:
         """List (name, last-use time, size) for each non-evictable archive, least recently used first."""
-        found = []
+        archives = []
         for path in self._directory.glob("[0-9a-f]" * 64):
             try:
                 status = path.stat()
             except FileNotFoundError:
                 continue  # Purged concurrently.
-            found.append((path.name, status.st_mtime, status.st_size))
-        return sorted(found, key=lambda archive: archive[1])
+            archives.append((path.name, status.st_mtime, status.st_size))
+        return sorted(archives, key=lambda archive: archive[1])
 
     def renew(self, name: str, used_utc: float = inf) -> bool:
         """Set an archive's last-use time (default: now). Returns False if the archive is not in this store."""
         assert NAME.fullmatch(name), name
         used_utc = min(used_utc, time.time())
-        if _set_time(self._directory / name, used_utc):
+        if _set_mtime(self._directory / name, used_utc):
             return True
-        for folder in self._old_folders.values():
-            _move(name, folder, self._directory)
-        return _set_time(self._directory / name, used_utc)
+        for directory in self._evictable_directories.values():
+            _move(name, directory, self._directory)
+        return _set_mtime(self._directory / name, used_utc)
 
-    def arrived_bytes(self, name: str) -> int:
+    def received_bytes(self, name: str) -> int:
         """Return how many bytes of an archive are on disk, even if it is still being received."""
-        for path in (_first_temporary(self.path(name)), self.path(name)):
+        for path in (_primary_temporary_path(self.path(name)), self.path(name)):
             with contextlib.suppress(OSError):
                 return path.stat().st_size
         return 0
@@ -217,9 +222,9 @@ class ArchiveStore:
         if not self.renew(name, RELEASED_UTC):
             self._uncharge(name)  # `taskd clean` just deleted the file.
 
-    def extend(self, name: str) -> None:
+    def extend_expiry(self, name: str) -> None:
         """Ensure that an archive is not evictable and does not expire within the next hour."""
-        if not self.was_used_since(name, self._backdated_utc()) or self.is_old(name):
+        if not self.was_used_since(name, self._backdated_utc()) or self.is_evictable(name):
             self.renew(name, self._backdated_utc())
 
     def was_used_since(self, name: str, time_utc: float) -> bool:
@@ -231,17 +236,17 @@ class ArchiveStore:
 
     def sent_by(self, users: Collection[str]) -> set[str]:
         """Return the non-evictable archives that are charged to these users."""
-        return {name for name in _names_in(self._directory) if self.sender(name).user in users}
+        return {name for name in _list_archive_names(self._directory) if self.sender(name).user in users}
 
     def is_expired(self, used_utc: float) -> bool:
         """Whether an archive with this last-use time may be deleted if no task references it."""
-        return used_utc < time.time() - self._keep_s
+        return used_utc < time.time() - self._retention_s
 
     def expired(self) -> dict[str, float]:
         """Return the expired archives with their last-use times."""
         return {name: used_utc for name, used_utc, _ in self.all() if self.is_expired(used_utc)}
 
-    def correct_times(self) -> None:
+    def clamp_future_times(self) -> None:
         """Reset last-use times in the future, written while the clock was ahead, to now."""
         for name, used_utc, _ in self.all():
             if used_utc > time.time():
@@ -250,7 +255,7 @@ class ArchiveStore:
     def purge(self, name: str) -> None:
         """Remove an expired archive, unless it was renewed in the meantime."""
         path = self.path(name)
-        if self.was_used_since(name, time.time() - self._keep_s):
+        if self.was_used_since(name, time.time() - self._retention_s):
             return
         if self._remove(path) and path.parent != self._directory:
             # The archive was evictable. Other schedulers purge it hours later, so stop it from being fetched back.
@@ -262,8 +267,8 @@ class ArchiveStore:
             path.unlink()
         except FileNotFoundError:
             return False
-        for folder in self._folders:
-            (folder / f"{path.name}{SENDER_SUFFIX}").unlink(missing_ok=True)
+        for directory in self._all_directories:
+            (directory / f"{path.name}{SENDER_SUFFIX}").unlink(missing_ok=True)
         return True
 
     def drop_damaged(self, name: str, descriptor: int) -> None:
@@ -275,7 +280,7 @@ class ArchiveStore:
 
     def _backdated_utc(self) -> float:
         """Return the last-use time that makes an archive expire one hour from now."""
-        return time.time() + UNNAMED_S - self._keep_s
+        return time.time() + UNREFERENCED_TTL_S - self._retention_s
 
     def usage(self) -> FileStore:
         """Return the store's usage, including uploads in progress, which only the file server knows about."""
@@ -286,92 +291,101 @@ class ArchiveStore:
             sizes[sender.user] += size
             senders[sender.user].add(sender)
         owners = []
-        for user, _ in (sizes + self.old_bytes).most_common(OWNERS_SHOWN_MAX):
-            own_senders = senders[user] or {Sender(user)}
-            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in own_senders)
-            owners.append(OwnerFiles(user, sizes[user], sizes[user] + max(int(free_bytes), 0), self.old_bytes[user]))
-        return FileStore(sizes.total(), self.bytes_max, owners, self.old_bytes.total())
+        for user, _ in (sizes + self.evictable_bytes).most_common(OWNERS_SHOWN_MAX):
+            user_senders = senders[user] or {Sender(user)}
+            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in user_senders)
+            owners.append(
+                OwnerFiles(user, sizes[user], sizes[user] + max(int(free_bytes), 0), self.evictable_bytes[user])
+            )
+        return FileStore(sizes.total(), self.bytes_max, owners, self.evictable_bytes.total())
 
     # -- Evictable archives --------------------------------------------------------------------------------------------
 
-    def is_old(self, name: str) -> bool:
+    def is_evictable(self, name: str) -> bool:
         return self.path(name).parent != self._directory
 
-    def retire(self, name: str, kind: OldKind, ended_utc: float) -> None:
+    def retire(self, name: str, kind: EvictableKind, finished_utc: float) -> None:
         """Make an expired archive evictable, unless it was renewed in the meantime."""
-        folder = self._old_folders[kind]
-        folder.mkdir(exist_ok=True)
-        expired_before_utc = time.time() - self._keep_s
+        directory = self._evictable_directories[kind]
+        directory.mkdir(exist_ok=True)
+        expired_before_utc = time.time() - self._retention_s
         if not self.was_used_since(name, expired_before_utc):
-            _move(name, self._directory, folder)
+            _move(name, self._directory, directory)
         if self.was_used_since(name, expired_before_utc):  # The other process may have renewed it just before the move.
-            _move(name, folder, self._directory)
+            _move(name, directory, self._directory)
         else:
-            _set_time(folder / name, ended_utc)
+            _set_mtime(directory / name, finished_utc)
 
-    def all_old(self) -> list[OldArchive]:
+    def list_evictable(self) -> list[EvictableArchive]:
         """List the evictable archives in arbitrary order. Takes seconds for a large store."""
-        found = {}
-        for kind, folder in self._old_folders.items():
-            for name in _names_in(folder):
+        archives = {}
+        for kind, directory in self._evictable_directories.items():
+            for name in _list_archive_names(directory):
                 with contextlib.suppress(FileNotFoundError):
-                    status = os.stat(f"{folder}/{name}")
-                    known = self._old_archive_cache.get(name)
-                    owner = known.owner if known is not None else self.sender(name).user
-                    found[name] = OldArchive(name, kind, owner, status.st_mtime, status.st_size + FILE_BYTES)
-        self._old_archive_cache = found
-        return list(found.values())
+                    status = os.stat(f"{directory}/{name}")
+                    cached = self._evictable_cache.get(name)
+                    owner = cached.owner if cached is not None else self.sender(name).user
+                    archives[name] = EvictableArchive(
+                        name, kind, owner, status.st_mtime, status.st_size + FILE_OVERHEAD_BYTES
+                    )
+        self._evictable_cache = archives
+        return list(archives.values())
 
-    def old_version(self) -> tuple[int, ...]:
+    def evictable_version(self) -> tuple[int, ...]:
         """Return a value that changes whenever the set of evictable archives does. Empty if there have never
         been any.
         """
-        return tuple(folder.stat().st_mtime_ns for folder in self._old_folders.values() if folder.exists())
+        return tuple(
+            directory.stat().st_mtime_ns for directory in self._evictable_directories.values() if directory.exists()
+        )
 
-    def safe_bytes(self) -> dict[str, int]:
+    def protected_bytes(self) -> dict[str, int]:
         """Return the non-evictable bytes of each user who has evictable archives."""
-        return {owner: self._charged_bytes[None, owner] for owner in self.old_bytes}
+        return {owner: self._charged_bytes[None, owner] for owner in self.evictable_bytes}
 
-    def has_free_room(self, size_bytes: int) -> bool:
+    def fits_without_eviction(self, size_bytes: int) -> bool:
         """Whether an archive fits without triggering eviction, here or by a worker on the same disk."""
         is_within_limit = self._used_bytes() + size_bytes <= self.bytes_max
-        disk = self._disk()
-        wanted_bytes = max(DATABASE_MARGIN * self.free_min_bytes, free_bytes_wanted(disk.f_blocks * disk.f_frsize))
-        return is_within_limit and size_bytes + wanted_bytes <= disk.f_bavail * disk.f_frsize
+        disk = self._disk_stats()
+        required_bytes = max(DATABASE_MARGIN * self.free_min_bytes, target_free_bytes(disk.f_blocks * disk.f_frsize))
+        return is_within_limit and size_bytes + required_bytes <= disk.f_bavail * disk.f_frsize
 
-    def bytes_to_evict(self, arriving_bytes: int) -> int:
+    def bytes_to_evict(self, incoming_bytes: int) -> int:
         """Return how many bytes to evict before writing `incoming_bytes` more.
 
         The store must stay within `bytes_max`. The disk should also keep some inodes and the database's reserve free,
         with a margin if possible. A disk shortfall is ignored if evicting everything would not cover it.
         """
-        if self._used_bytes() + arriving_bytes > self.bytes_max and time.monotonic() - self._counted_at > RECOUNT_S:
+        if (
+            self._used_bytes() + incoming_bytes > self.bytes_max
+            and time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S
+        ):
             self.recount()
-        excess_bytes = max(0, self._used_bytes() + arriving_bytes - self.bytes_max)
-        disk = self._disk()
-        if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._old_archive_cache):
-            excess_bytes = max(excess_bytes, FILE_BYTES)
-        for wanted_bytes in (DATABASE_MARGIN * self.free_min_bytes, self.free_min_bytes):
-            lacking_bytes = wanted_bytes + arriving_bytes - disk.f_bavail * disk.f_frsize
-            if lacking_bytes <= self.old_bytes.total():
-                return max(excess_bytes, lacking_bytes)
+        excess_bytes = max(0, self._used_bytes() + incoming_bytes - self.bytes_max)
+        disk = self._disk_stats()
+        if disk.f_files and disk.f_favail < FREE_INODES_MIN <= disk.f_favail + len(self._evictable_cache):
+            excess_bytes = max(excess_bytes, FILE_OVERHEAD_BYTES)
+        for required_bytes in (DATABASE_MARGIN * self.free_min_bytes, self.free_min_bytes):
+            shortfall_bytes = required_bytes + incoming_bytes - disk.f_bavail * disk.f_frsize
+            if shortfall_bytes <= self.evictable_bytes.total():
+                return max(excess_bytes, shortfall_bytes)
         return excess_bytes
 
     def _used_bytes(self) -> int:
         """Return the bytes currently on disk, including evictable archives and the received part of each upload."""
-        to_come = sum(upload.missing_bytes for upload in self._uploads)
-        return self._charged_bytes[None, None] - to_come + self.old_bytes.total()
+        pending_bytes = sum(upload.missing_bytes for upload in self._uploads)
+        return self._charged_bytes[None, None] - pending_bytes + self.evictable_bytes.total()
 
     # -- Deletions with tombstones -------------------------------------------------------------------------------------
 
-    def evict(self, archive: OldArchive) -> None:
+    def evict(self, archive: EvictableArchive) -> None:
         """Delete an evictable archive to free space, unless it was used in the meantime."""
-        if self._remove(self._old_folders[archive.kind] / archive.name):
+        if self._remove(self._evictable_directories[archive.kind] / archive.name):
             self.tombstones.add(archive.name, Deletion("evicted", time.time()))
 
     def clean(self, name: str) -> int:
         """Delete an archive for `taskd clean`. Return its size in bytes, or 0 if it is not here."""
-        size_bytes = self.arrived_bytes(name)
+        size_bytes = self.received_bytes(name)
         self._remove(self.path(name))
         self.tombstones.add(name, Deletion("cleaned", time.time()))
         return size_bytes
@@ -386,14 +400,14 @@ class ArchiveStore:
         with contextlib.suppress(FileNotFoundError):
             if self._was_used_after_clean(self.path(name).stat().st_mtime, cleaned_utc):
                 return
-        if self.is_old(name):
+        if self.is_evictable(name):
             self._remove(self.path(name))
-        known = self.tombstones.get(name)
-        if known is None or known.at_utc < cleaned_utc:
+        tombstone = self.tombstones.get(name)
+        if tombstone is None or tombstone.at_utc < cleaned_utc:
             self.tombstones.add(name, Deletion("cleaned", cleaned_utc))
         self.renew(name, RELEASED_UTC)
 
-    def is_cleaned_copy(self, name: str, used_utc: float) -> bool:
+    def is_cleaned_replica(self, name: str, used_utc: float) -> bool:
         """Whether another scheduler's replica, last used at `used_utc`, is covered by a `taskd clean` on this node."""
         cleaned_utc = self.tombstones.cleaned_utc(name)
         return cleaned_utc is not None and not self._was_used_after_clean(used_utc, cleaned_utc)
@@ -405,11 +419,11 @@ class ArchiveStore:
         count.
         """
         may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
-            self._backdated_utc(), time.time() - UNNAMED_S
+            self._backdated_utc(), time.time() - UNREFERENCED_TTL_S
         )
         return used_utc > cleaned_utc and not may_be_extension
 
-    def absent(self, names: Iterable[str]) -> AbsentArchives:
+    def find_absent(self, names: Iterable[str]) -> AbsentArchives:
         """Return the archives in `names` that are missing, or cleaned and awaiting purge, with their tombstones."""
         return {name: self.tombstones.get(name) for name in names if self._is_absent(name)}
 
@@ -419,13 +433,13 @@ class ArchiveStore:
             return False
         return not self.path(name).exists() or self.tombstones.cleaned_utc(name) is not None
 
-    def keep_for_task(self, names: Iterable[str]) -> None:
+    def retain_for_task(self, names: Iterable[str]) -> None:
         """Retain a new task's archives for at least an hour, so that none is deleted before the task is recorded."""
         for name in names:
             if not self._is_absent(name):
-                self.extend(name)
+                self.extend_expiry(name)
 
-    def why_absent(self, name: str) -> NotFound:
+    def not_found_error(self, name: str) -> NotFound:
         """Build the error for an archive that is on neither this node nor any node that was queried."""
         if (deletion := self.tombstones.get(name)) is not None:
             return FilesDeleted(f"the files were {deletion_text(deletion.reason, deletion.at_utc)}")
@@ -441,104 +455,106 @@ class ArchiveStore:
 
         Raises DiskFull, OSError, or TooLarge if the archive would not fit even in an empty store.
         """
-        self._make_space(size + FILE_BYTES, sender, is_result)
+        self._reclaim_space(size + FILE_OVERHEAD_BYTES, sender, is_result)
         used_utc = time.time() if is_result or self._is_cache else self._backdated_utc()
-        return self._begin_upload(name, size + FILE_BYTES, sender, used_utc)
+        return self._begin_upload(name, size + FILE_OVERHEAD_BYTES, sender, used_utc)
 
-    def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
+    def check_space(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise whatever `receive` would raise for `size` bytes, without reserving or deleting. Not for caches."""
-        self._require_room(size + FILE_BYTES, sender, is_result)
+        self._require_space(size + FILE_OVERHEAD_BYTES, sender, is_result)
 
-    def receive_copy(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
+    def receive_replica(self, name: str, size: int, sender: Sender, used_utc: float | None) -> Upload:
         """Like `receive`, but for a replica from another scheduler, which already checked the sender's quota."""
-        self._make_space(size + FILE_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
-        return self._begin_upload(name, size + FILE_BYTES, sender, time.time() if used_utc is None else used_utc)
+        self._reclaim_space(size + FILE_OVERHEAD_BYTES, sender._replace(is_admin=True, machine=""), is_result=True)
+        return self._begin_upload(
+            name, size + FILE_OVERHEAD_BYTES, sender, time.time() if used_utc is None else used_utc
+        )
 
-    def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
+    def _reclaim_space(self, size: int, sender: Sender, is_result: bool) -> None:
         """Delete cached archives or obsolete snapshots until `size` bytes fit. Raises TooLarge, DiskFull."""
         if self._is_cache:
-            disk = self._disk()
+            disk = self._disk_stats()
             self._shrink_cache(size, disk.f_bavail * disk.f_frsize)
             return
-        for name in self._require_room(size, sender, is_result):
-            if self._refusal(size, sender, is_result) is None:
+        for name in self._require_space(size, sender, is_result):
+            if self._space_error(size, sender, is_result) is None:
                 break
-            self._drop_copy(name)
-        self._drop_unreferenced_copies(size, sender)
+            self._drop_snapshot(name)
+        self._drop_unreferenced_snapshots(size, sender)
 
-    def _drop_unreferenced_copies(self, size: int, sender: Sender) -> None:
+    def _drop_unreferenced_snapshots(self, size: int, sender: Sender) -> None:
         """Delete snapshots that no task references, so that this upload does not have to evict results.
 
         Skipped for small uploads, which are not worth the search.
         """
-        if size <= RECOUNT_BYTES or not self.old_bytes or self.has_free_room(size):
+        if size <= RECOUNT_BYTES or not self.evictable_bytes or self.fits_without_eviction(size):
             return
-        obsolete, _ = self._replaceable_copies(sender)
+        obsolete, _ = self._replaceable_snapshots(sender)
         for name in obsolete:
-            if not self.has_free_room(size) and not self.was_used_since(name, EXPIRED_UTC):
-                self._drop_copy(name)
+            if not self.fits_without_eviction(size) and not self.was_used_since(name, EXPIRED_UTC):
+                self._drop_snapshot(name)
 
-    def _drop_copy(self, name: str) -> None:
+    def _drop_snapshot(self, name: str) -> None:
         """Delete and uncharge an obsolete snapshot's archive, unless it was just renewed."""
-        if not self.is_old(name):  # Otherwise the daemon just retired it.
+        if not self.is_evictable(name):  # Otherwise the daemon just retired it.
             self.purge(name)
         if not (self._directory / name).exists():
             self._uncharge(name)
 
-    def _require_room(self, size: int, sender: Sender, is_result: bool) -> list[str]:
+    def _require_space(self, size: int, sender: Sender, is_result: bool) -> list[str]:
         """Raise TooLarge or DiskFull unless `size` bytes would fit after all possible deletions.
 
         Returns the archives of obsolete snapshots in deletion order, or an empty list if the bytes already fit.
         """
         self._check_size(size, sender, is_result)
-        if self._refusal(size, sender, is_result) is None:
+        if self._space_error(size, sender, is_result) is None:
             return []
-        if time.monotonic() - self._counted_at > RECOUNT_S:
+        if time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S:
             self.recount()
-        obsolete, superseded = self._replaceable_copies(sender)
+        obsolete, superseded = self._replaceable_snapshots(sender)
         # If two uploads both counted on evicting the same worker files, they would delete them all and then fail.
-        promised_bytes = sum(upload.missing_bytes for upload in self._uploads)
-        freed_bytes = max(0, self.worker_evictable_bytes - promised_bytes)
-        refusal = self._refusal(
+        reserved_bytes = sum(upload.missing_bytes for upload in self._uploads)
+        freed_bytes = max(0, self.worker_evictable_bytes - reserved_bytes)
+        error = self._space_error(
             size, sender, is_result, deleted=obsolete, uncounted=superseded, freed_bytes=freed_bytes
         )
-        if refusal is not None:
-            raise refusal
+        if error is not None:
+            raise error
         return obsolete
 
-    def disk_room(self) -> int:
+    def usable_disk_bytes(self) -> int:
         """Return the free disk space minus the database's reserve."""
-        disk = self._disk()
+        disk = self._disk_stats()
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
-    def _replaceable_copies(self, sender: Sender) -> tuple[list[str], list[str]]:
+    def _replaceable_snapshots(self, sender: Sender) -> tuple[list[str], list[str]]:
         """Return the (obsolete, superseded) snapshot archives whose space an upload from `sender` may use.
 
-        Obsolete archives were marked by the daemon (daemon/old_copies.py). They are in deletion order: expired before
-        spare, and within each kind, those of the same user and task first.
+        Obsolete archives were marked by the daemon (daemon/snapshot_pruning.py). They are in deletion order: expired
+        before spare, and within each kind, those of the same user and task first.
 
         If the upload is a result, it supersedes its task's other snapshots. They are deleted only after the result is
         stored, so the store briefly holds both.
         """
-        arriving = CopyId.parse(sender.copy)
-        own_chain = arriving.chain if arriving is not None and arriving.is_result else None
+        incoming = SnapshotId.parse(sender.snapshot)
+        result_chain = incoming.chain if incoming is not None and incoming.is_result else None
         obsolete = {}
         superseded = []
-        for name, (_, its_sender) in self._sizes_and_senders.items():
-            copy = CopyId.parse(its_sender.copy) if its_sender.copy else None
-            if copy is None or copy.is_result or not NAME.fullmatch(name):
+        for name, (_, archive_sender) in self._sizes_and_senders.items():
+            snapshot_id = SnapshotId.parse(archive_sender.snapshot) if archive_sender.snapshot else None
+            if snapshot_id is None or snapshot_id.is_result or not NAME.fullmatch(name):
                 continue
             used_utc = EXPIRED_UTC
             with contextlib.suppress(FileNotFoundError):
                 used_utc = self.path(name).stat().st_mtime
             if used_utc in (EXPIRED_UTC, SPARE_UTC):
-                is_of_other_task = arriving is None or copy.chain != arriving.chain
-                obsolete[name] = used_utc, its_sender.user != sender.user, is_of_other_task
-            elif copy.chain == own_chain and its_sender.user == sender.user:
+                is_other_task = incoming is None or snapshot_id.chain != incoming.chain
+                obsolete[name] = used_utc, archive_sender.user != sender.user, is_other_task
+            elif snapshot_id.chain == result_chain and archive_sender.user == sender.user:
                 superseded.append(name)
         return sorted(obsolete, key=obsolete.__getitem__), superseded
 
-    def _refusal(
+    def _space_error(
         self,
         size: int,
         sender: Sender,
@@ -553,26 +569,26 @@ class ArchiveStore:
         Assumes that the archives in `deleted` are gone, that those in `uncounted` use disk space but count against no
         quota, and that `freed_bytes` were freed outside the store.
         """
-        left_out = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
+        excluded = {name: self._uncharge(name) for name in (*deleted, *uncounted)}
         try:
             free_by_limit = self._free_bytes(sender, is_result)
         finally:
-            for name, (its_size, its_sender) in left_out.items():
-                self._charge(name, its_size, its_sender)
-        for part, free_bytes in free_by_limit.items():
+            for name, (archive_size, archive_sender) in excluded.items():
+                self._charge(name, archive_size, archive_sender)
+        for quota_name, free_bytes in free_by_limit.items():
             if size > free_bytes:
                 return self._store_full_error(
-                    size, part, FREE_ADVICE, {} if part == _WHOLE_STORE else {"owner": sender.user}
+                    size, quota_name, FREE_SPACE_ADVICE, {} if quota_name == _WHOLE_STORE else {"owner": sender.user}
                 )
         deleted_bytes = sum(self._sizes_and_senders[name][0] for name in deleted)
-        free = self.disk_room() + self.old_bytes.total() + freed_bytes + deleted_bytes
+        free = self.usable_disk_bytes() + self.evictable_bytes.total() + freed_bytes + deleted_bytes
         return self.disk_full_error(size, free) if free < size else None
 
     def _begin_upload(self, name: str, size: int, sender: Sender, used_utc: float) -> Upload:
         """Create an upload's temporary file and charge its sender for the full size up front."""
-        with _raising_disk_full(self.node_name):
+        with _translate_disk_full(self.node_name):
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            upload = Upload(self._directory / name, size - FILE_BYTES, used_utc, sender, self.node_name)
+            upload = Upload(self._directory / name, size - FILE_OVERHEAD_BYTES, used_utc, sender, self.node_name)
         self._charge(upload.temporary.name, size, sender)
         self._uploads.add(upload)
         return upload
@@ -580,8 +596,8 @@ class ArchiveStore:
     def _check_size(self, size: int, sender: Sender, is_result: bool) -> None:
         """Raise TooLarge if an archive exceeds what this sender could upload even to an empty store."""
         user_share = USER_SHARE if sender.is_limited else 1.0
-        machine_share = SOURCE_SHARE if sender.machine else 1.0
-        size_max = int(self.bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
+        machine_share = MACHINE_SHARE if sender.machine else 1.0
+        size_max = int(self.bytes_max * min(_max_fill_ratio(sender, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
                 f"these files total {size >> 20} MiB. {self._limit_text()}, which allows {size_max >> 20} MiB "
@@ -593,19 +609,21 @@ class ArchiveStore:
 
         The shares apply to the whole store, and again to the portion that one machine may use.
         """
-        share = _share_of_all(sender, is_result)
+        share = _max_fill_ratio(sender, is_result)
         user_share = USER_SHARE if sender.is_limited else 1.0
-        parts: dict[str | None, float] = {None: self.bytes_max}
+        limits: dict[str | None, float] = {None: self.bytes_max}
         if sender.machine:
-            parts[sender.machine] = self.bytes_max * SOURCE_SHARE
+            limits[sender.machine] = self.bytes_max * MACHINE_SHARE
         free_bytes = {}
-        for machine, bytes_max in parts.items():
-            taken = self._charged_bytes[machine, None]
-            own = self._charged_bytes[machine, sender.user]
-            whole = f"a quarter of it, the most for {machine}," if machine else _WHOLE_STORE
-            where = f" in the quarter for {machine}" if machine else ""
-            free_bytes[whole] = bytes_max * share - taken
-            free_bytes[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
+        for machine, bytes_max in limits.items():
+            used_bytes = self._charged_bytes[machine, None]
+            user_bytes = self._charged_bytes[machine, sender.user]
+            quota_name = f"a quarter of it, the most for {machine}," if machine else _WHOLE_STORE
+            scope_text = f" in the quarter for {machine}" if machine else ""
+            free_bytes[quota_name] = bytes_max * share - used_bytes
+            free_bytes[f"the share of {sender.user}{scope_text}"] = (
+                user_share * (bytes_max - used_bytes + user_bytes) - user_bytes
+            )
         return free_bytes
 
     def _shrink_cache(self, size: int, free: int) -> None:
@@ -614,17 +632,17 @@ class ArchiveStore:
         `free` is the free disk space. An archive needs twice its size, because the task unpacks it on the same disk.
         """
         is_tight = self._charged_bytes[None, None] + size > self.bytes_max or free < 2 * size
-        if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_S):
+        if is_tight and (size > RECOUNT_BYTES or time.monotonic() - self._counted_at > RECOUNT_INTERVAL_S):
             self.recount()  # The daemon removes stale archives and those whose data was unpacked.
-        room = free + self._charged_bytes[None, None] - size
-        limit = min(self.bytes_max, room)
-        if room < size <= self.bytes_max:
+        capacity = free + self._charged_bytes[None, None] - size
+        limit = min(self.bytes_max, capacity)
+        if capacity < size <= self.bytes_max:
             raise self.disk_full_error(2 * size, free)  # The archive is unpacked on this disk too.
         if size <= limit < self._charged_bytes[None, None] + size:
-            for old, _, _ in self.all():
+            for name, _, _ in self.all():
                 if self._charged_bytes[None, None] + size > limit:
-                    self.path(old).unlink(missing_ok=True)
-                    self._uncharge(old)
+                    self.path(name).unlink(missing_ok=True)
+                    self._uncharge(name)
         if self._charged_bytes[None, None] + size > limit:
             advice = "Raise it" if size > self.bytes_max else "Wait until old files are deleted, or raise it"
             raise self._store_full_error(size, _WHOLE_STORE, advice, {})
@@ -632,22 +650,22 @@ class ArchiveStore:
     def recount(self) -> None:
         """Resynchronize the accounting with the directory, where the daemon also deletes and moves archives."""
         self._counted_at = time.monotonic()
-        present = _names_in(self._directory)
-        for gone in filter(
+        present = _list_archive_names(self._directory)
+        for removed_name in filter(
             NAME.fullmatch, self._sizes_and_senders.keys() - present
         ):  # The other names are uploads in progress.
-            self._uncharge(gone)
+            self._uncharge(removed_name)
         for name in present - self._sizes_and_senders.keys() - {upload.path.name for upload in self._uploads}:
-            self._charge(name, self.arrived_bytes(name) + FILE_BYTES, self.sender(name))
+            self._charge(name, self.received_bytes(name) + FILE_OVERHEAD_BYTES, self.sender(name))
 
     def _limit_text(self) -> str:
         default = "" if self._files_max else " (a quarter of its disk)"
         return f"[node] files_max on {self.node_name} is {self.bytes_max >> 20} MiB{default}"
 
-    def _store_full_error(self, size: int, part: str, advice: str, details: dict[str, str]) -> DiskFull:
+    def _store_full_error(self, size: int, quota_name: str, advice: str, details: dict[str, str]) -> DiskFull:
         """Build the error for an exhausted quota."""
         return DiskFull(
-            f"not enough space for these files ({format_size(size)}): {self._limit_text()}, and {part} is full. "
+            f"not enough space for these files ({format_size(size)}): {self._limit_text()}, and {quota_name} is full. "
             f"{advice}",
             details=details,
         )
@@ -663,11 +681,11 @@ class ArchiveStore:
             details={"free_bytes_needed": size} if self._is_cache else {},
         )
 
-    def end(self, upload: Upload) -> None:
+    def finish_upload(self, upload: Upload) -> None:
         """Update the accounting after an upload was committed or discarded."""
         size, sender = self._uncharge(upload.temporary.name)
         self._uploads.discard(upload)
-        if upload.is_kept:
+        if upload.is_committed:
             self._charge(upload.path.name, size, sender)
             self.tombstones.remove(upload.path.name)
 
@@ -698,14 +716,14 @@ class Upload:
         self.path = path
         self.size_bytes = size_bytes
         self._node_name = node_name
-        self.temporary = _first_temporary(path)
+        self.temporary = _primary_temporary_path(path)
         if self.temporary.exists():  # The same archive can be uploaded twice concurrently.
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_utc = used_utc
-        self.is_kept = False
+        self.is_committed = False
         self.sender = sender
         # Make the file private regardless of the umask, or a task could reopen its descriptor for writing via /proc.
-        self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115 # see `close`
+        self._file = open(os.open(self.temporary, _NEW_FILE_FLAGS, 0o600), "wb")  # noqa: SIM115 # see `close`
         self._writer = HashingWriter(self._file)
         self._synced_bytes = 0
         self._lock = threading.Lock()  # A canceled request may call `close` while a thread is still writing.
@@ -715,17 +733,17 @@ class Upload:
         """The number of bytes not yet received."""
         return self.size_bytes - self._writer.bytes
 
-    def write(self, part: bytes) -> None:
+    def write(self, chunk: bytes) -> None:
         """Append a chunk. Raises DiskFull, OSError."""
-        with self._lock, _raising_disk_full(self._node_name):
-            self._writer.write(part)
+        with self._lock, _translate_disk_full(self._node_name):
+            self._writer.write(chunk)
             if self._writer.bytes - self._synced_bytes >= UNSYNCED_BYTES_MAX:
                 self._synced_bytes = self._writer.bytes
                 os.fdatasync(self._file)
 
-    def keep(self) -> None:
+    def commit(self) -> None:
         """Make the archive durable under its final name. Raises Conflict on a digest mismatch, DiskFull, OSError."""
-        with self._lock, _raising_disk_full(self._node_name):
+        with self._lock, _translate_disk_full(self._node_name):
             if self._writer.name != self.path.name:
                 raise Conflict(f"the uploaded bytes do not match {self.path.name}: send the files again")
             self._file.flush()
@@ -735,7 +753,7 @@ class Upload:
                 self._write_sender()
             self.temporary.rename(self.path)
             sync_directory(self.path.parent)
-            self.is_kept = True
+            self.is_committed = True
 
     def _write_sender(self) -> None:
         """Write the .sender file atomically: the same archive can be uploaded twice while it is also being forwarded.
@@ -749,18 +767,18 @@ class Upload:
         finally:
             temporary.unlink(missing_ok=True)
 
-    def drop(self) -> None:
+    def close(self) -> None:
         """Close the file, and delete it unless it was committed."""
         with self._lock:
-            if not self.is_kept:  # After a commit, the temporary name may belong to another upload.
+            if not self.is_committed:  # After a commit, the temporary name may belong to another upload.
                 self.temporary.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # The disk may be full.
                 self._file.close()
 
 
-def _names_in(folder: Path) -> set[str]:
+def _list_archive_names(directory: Path) -> set[str]:
     try:
-        return set(filter(NAME.fullmatch, os.listdir(folder)))
+        return set(filter(NAME.fullmatch, os.listdir(directory)))
     except FileNotFoundError:
         return set()
 
@@ -772,7 +790,7 @@ def _move(name: str, source: Path, target: Path) -> None:
             (source / file_name).rename(target / file_name)
 
 
-def _set_time(path: Path, time_utc: float) -> bool:
+def _set_mtime(path: Path, time_utc: float) -> bool:
     """Set a file's atime and mtime. Returns False if the file does not exist."""
     try:
         os.utime(path, (time_utc, time_utc))
@@ -781,20 +799,20 @@ def _set_time(path: Path, time_utc: float) -> bool:
     return True
 
 
-def _first_temporary(path: Path) -> Path:
+def _primary_temporary_path(path: Path) -> Path:
     """Return the path where an archive is received. The daemon tracks download progress by this file's size."""
     return path.with_suffix(".new")
 
 
-def _share_of_all(sender: Sender, is_result: bool) -> float:
+def _max_fill_ratio(sender: Sender, is_result: bool) -> float:
     """Return the fraction of the store that may be filled when accepting this archive."""
     if is_result:
         return 1.0
-    return USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
+    return USER_UPLOADS_SHARE if sender.is_limited else SUBMITTED_SHARE
 
 
 @contextlib.contextmanager
-def _raising_disk_full(node_name: str) -> Iterator[None]:
+def _translate_disk_full(node_name: str) -> Iterator[None]:
     """Convert ENOSPC and EDQUOT to DiskFull."""
     try:
         yield

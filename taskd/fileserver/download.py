@@ -11,7 +11,7 @@ from typing import NamedTuple
 from aiohttp import web
 
 from taskd.errors import FilesDamaged, NotFound, Unavailable
-from taskd.files.verify import PART_BYTES, VerifyingReader, read_stored
+from taskd.files.verify import READ_CHUNK_BYTES, VerifyingReader, read_stored
 from taskd.fileserver.blob_store import ArchiveStore, Upload
 
 # Tells the sender to skip hashing. The receiver is another file server that verifies the archive itself, and retries
@@ -19,13 +19,13 @@ from taskd.fileserver.blob_store import ArchiveStore, Upload
 RECEIVER_VERIFIES_HEADER = "X-Taskd-Receiver-Verifies"
 # With this header, the leader sends an archive that it is still receiving.
 FOLLOWS_UPLOAD_HEADER = "X-Taskd-Follows-Upload"
-FOLLOW_S = 0.1  # How often to check an incoming archive for new data.
+FOLLOW_POLL_S = 0.1  # How often to check an incoming archive for new data.
 # Smaller archives are fully received before being sent to a client. The delay is small, and a failure can then be
 # reported as a proper error response.
 FOLLOWED_BYTES_MIN = 16 << 20
 
 
-class OpenUpload(NamedTuple):
+class ActiveUpload(NamedTuple):
     """An archive that is being received.
 
     `settled` completes when this or any other upload of the archive finishes, so a stalled upload blocks no reader once
@@ -68,30 +68,30 @@ async def send_stored(
 
 
 async def send_while_fetching(
-    request: web.BaseRequest, fetch: Coroutine[None, None, None], arriving: Callable[[], OpenUpload | None]
+    request: web.BaseRequest, fetch: Coroutine[None, None, None], get_active_upload: Callable[[], ActiveUpload | None]
 ) -> web.StreamResponse | None:
     """Run `fetch` to download an archive to this node, streaming a large archive to the client as it arrives.
 
     Returns None if the download finished before anything was sent. Errors from `fetch` propagate.
     """
-    fetching = asyncio.create_task(fetch)
+    fetch_task = asyncio.create_task(fetch)
     try:
-        while not fetching.done():
-            found = arriving()
-            if found is not None and found.upload.size_bytes >= FOLLOWED_BYTES_MIN:
-                response = await send_growing_file(request, found, headers={})
+        while not fetch_task.done():
+            active = get_active_upload()
+            if active is not None and active.upload.size_bytes >= FOLLOWED_BYTES_MIN:
+                response = await send_growing_file(request, active, headers={})
                 if response is not None:
                     return response
-            await asyncio.wait([fetching], timeout=FOLLOW_S)
-        fetching.result()
+            await asyncio.wait([fetch_task], timeout=FOLLOW_POLL_S)
+        fetch_task.result()
         return None
     finally:
-        fetching.cancel()
-        await asyncio.gather(fetching, return_exceptions=True)
+        fetch_task.cancel()
+        await asyncio.gather(fetch_task, return_exceptions=True)
 
 
 async def send_growing_file(
-    request: web.BaseRequest, followed: OpenUpload, headers: dict[str, str]
+    request: web.BaseRequest, followed: ActiveUpload, headers: dict[str, str]
 ) -> web.StreamResponse | None:
     """Stream an upload's file as it grows, withholding the last byte until the archive is verified and durable.
 
@@ -118,8 +118,8 @@ async def send_growing_file(
             available_bytes = min(os.fstat(descriptor).st_size, upload.size_bytes - 1)
             await _send_range(request, response, descriptor, name, sent_bytes, available_bytes)
             sent_bytes = available_bytes
-            await asyncio.wait([settled], timeout=FOLLOW_S)
-        if upload.is_kept:
+            await asyncio.wait([settled], timeout=FOLLOW_POLL_S)
+        if upload.is_committed:
             await _send_range(request, response, descriptor, name, sent_bytes, upload.size_bytes)
             return response
     if request.transport is not None:
@@ -132,12 +132,12 @@ async def _send_range(
 ) -> None:
     """Send the byte range [start, end) without hashing it. Raises FilesDamaged, OSError."""
     while start < end:
-        part = await asyncio.to_thread(read_stored, descriptor, name, start, min(PART_BYTES, end - start))
-        if not part:
+        chunk = await asyncio.to_thread(read_stored, descriptor, name, start, min(READ_CHUNK_BYTES, end - start))
+        if not chunk:
             raise FilesDamaged(f"a copy of the files {name} is damaged")
         await response.prepare(request)
-        await response.write(part)
-        start += len(part)
+        await response.write(chunk)
+        start += len(chunk)
 
 
 async def _send_verified(request: web.BaseRequest, response: web.StreamResponse, reader: VerifyingReader) -> None:
@@ -145,11 +145,11 @@ async def _send_verified(request: web.BaseRequest, response: web.StreamResponse,
 
     The receiver thus never gets a complete corrupt archive. Raises FilesDamaged, OSError.
     """
-    part = await asyncio.to_thread(reader.read_unhashed)
-    while following := await asyncio.to_thread(reader.read_unhashed):
+    chunk = await asyncio.to_thread(reader.read_unhashed)
+    while next_chunk := await asyncio.to_thread(reader.read_unhashed):
         await response.prepare(request)
-        await response.write(part)
-        part = following
+        await response.write(chunk)
+        chunk = next_chunk
     await asyncio.to_thread(reader.verify)
     await response.prepare(request)
-    await response.write(part)
+    await response.write(chunk)

@@ -14,11 +14,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from taskd.fileserver.blob_store import FILE_BYTES, ArchiveStore, OldArchive
+from taskd.fileserver.blob_store import FILE_OVERHEAD_BYTES, ArchiveStore, EvictableArchive
 from taskd.fileserver.local_worker import LocalWorker
 
-CHECK_S = 2.0  # Other programs can fill the disk too.
-REREAD_S = 60.0
+CHECK_INTERVAL_S = 2.0  # Other programs can fill the disk too.
+RESCAN_INTERVAL_S = 60.0
 WORKER_STEP_BYTES = 64 << 20  # The worker lists all its files per request, so request space in large steps.
 WORKER_TRIES = 3  # Another writer may take the space that the worker just freed.
 
@@ -26,22 +26,24 @@ WORKER_TRIES = 3  # Another writer may take the space that the worker just freed
 class EvictionQueue:
     """Evictable archives in eviction order. Performs no I/O."""
 
-    def __init__(self, archives: Iterable[OldArchive]) -> None:
+    def __init__(self, archives: Iterable[EvictableArchive]) -> None:
         self.bytes_by_owner = Counter[str]()
-        self._by_owner = defaultdict[str, list[OldArchive]](list)  # Each list is evicted from the end.
-        for archive in sorted(archives, key=lambda archive: (archive.rank, archive.name), reverse=True):
+        self._by_owner = defaultdict[str, list[EvictableArchive]](list)  # Each list is evicted from the end.
+        for archive in sorted(archives, key=lambda archive: (archive.eviction_order, archive.name), reverse=True):
             self._by_owner[archive.owner].append(archive)
             self.bytes_by_owner[archive.owner] += archive.size_bytes
 
     def __bool__(self) -> bool:
         return bool(self._by_owner)
 
-    def pop(self, safe_bytes: Mapping[str, int]) -> OldArchive:
+    def pop(self, protected_bytes: Mapping[str, int]) -> EvictableArchive:
         """Remove and return the next archive to evict, taken from the owner with the highest total usage.
 
         `protected_bytes` is each owner's usage excluding evictable archives.
         """
-        owner = max(self._by_owner, key=lambda owner: (self.bytes_by_owner[owner] + safe_bytes.get(owner, 0), owner))
+        owner = max(
+            self._by_owner, key=lambda owner: (self.bytes_by_owner[owner] + protected_bytes.get(owner, 0), owner)
+        )
         archive = self._by_owner[owner].pop()
         self.bytes_by_owner[owner] -= archive.size_bytes
         if not self._by_owner[owner]:
@@ -57,17 +59,17 @@ class StoreEvictor:
         self._store = store
         self._worker = worker
         self._queue = EvictionQueue(())
-        self._read_version: tuple[int, ...] = ()  # the `ArchiveStore.evictable_version` that the queue reflects
-        self._reread_at = inf  # monotonic
+        self._scanned_version: tuple[int, ...] = ()  # the `ArchiveStore.evictable_version` that the queue reflects
+        self._rescan_at = inf  # monotonic
         self._lock = asyncio.Lock()
 
-    async def keep_room(self) -> None:
+    async def maintain_free_space(self) -> None:
         """Keep enough disk space free for the database and for tasks on the same disk. Runs until canceled."""
         while True:
             with contextlib.suppress(OSError):  # Uploads hit the same error and report it.
                 await self.refresh()
-                await self.make_room(0)
-            await asyncio.sleep(CHECK_S)
+                await self.reclaim_space(0)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def refresh(self) -> None:
         """Rescan the evictable archives if the daemon has changed them."""
@@ -76,47 +78,47 @@ class StoreEvictor:
 
     async def _refresh(self) -> None:
         """Rebuild the queue and the store's totals from the disk if they may be stale. The caller holds the lock."""
-        version = self._store.old_version()
-        if version != self._read_version or time.monotonic() >= self._reread_at:
-            self._reread_at = inf
-            self._queue = await asyncio.to_thread(lambda: EvictionQueue(self._store.all_old()))
-            self._read_version = version
-            self._store.old_bytes = self._queue.bytes_by_owner
+        version = self._store.evictable_version()
+        if version != self._scanned_version or time.monotonic() >= self._rescan_at:
+            self._rescan_at = inf
+            self._queue = await asyncio.to_thread(lambda: EvictionQueue(self._store.list_evictable()))
+            self._scanned_version = version
+            self._store.evictable_bytes = self._queue.bytes_by_owner
             self._store.recount()
 
-    async def make_room(self, arriving_bytes: int) -> None:
+    async def reclaim_space(self, incoming_bytes: int) -> None:
         """Evict archives until the store can accept `incoming_bytes` more."""
-        if not self._queue or not self._store.bytes_to_evict(arriving_bytes):
+        if not self._queue or not self._store.bytes_to_evict(incoming_bytes):
             return
         async with self._lock:
             await self._refresh()
-            left_bytes = self._store.bytes_to_evict(arriving_bytes)
-            safe_bytes = self._store.safe_bytes()
-            while left_bytes > 0 and self._queue:
-                archive = self._queue.pop(safe_bytes)
+            remaining_bytes = self._store.bytes_to_evict(incoming_bytes)
+            protected_bytes = self._store.protected_bytes()
+            while remaining_bytes > 0 and self._queue:
+                archive = self._queue.pop(protected_bytes)
                 await asyncio.to_thread(self._store.evict, archive)
-                left_bytes -= archive.size_bytes
+                remaining_bytes -= archive.size_bytes
             # Rescanning after every eviction would be slow, but the daemon may have changed something, so rescan later.
-            self._read_version = self._store.old_version()
-            self._reread_at = min(self._reread_at, time.monotonic() + REREAD_S)
+            self._scanned_version = self._store.evictable_version()
+            self._rescan_at = min(self._rescan_at, time.monotonic() + RESCAN_INTERVAL_S)
 
-    async def count_worker_files(self, announced_bytes: int) -> None:
+    async def update_worker_evictable_bytes(self, upload_bytes: int) -> None:
         """If an upload does not fit on the disk, tell the store how much space the local worker could free."""
-        if self._worker is None or announced_bytes > self._store.bytes_max:
+        if self._worker is None or upload_bytes > self._store.bytes_max:
             return
-        room_without_worker = self._store.disk_room() + self._store.old_bytes.total()
-        if room_without_worker < announced_bytes + FILE_BYTES:
+        available_without_worker = self._store.usable_disk_bytes() + self._store.evictable_bytes.total()
+        if available_without_worker < upload_bytes + FILE_OVERHEAD_BYTES:
             self._store.worker_evictable_bytes = await self._worker.evictable_bytes()
 
-    async def take_room_from_worker(self, arriving_bytes: int, missing_bytes: int) -> None:
+    async def reclaim_from_worker(self, incoming_bytes: int, missing_bytes: int) -> None:
         """Make the local worker delete files if an upload's next chunk does not fit. Raises DiskFull on failure.
 
         `missing_bytes` is the remainder of the upload, including this chunk.
         """
-        if self._worker is None or arriving_bytes <= self._store.disk_room():
+        if self._worker is None or incoming_bytes <= self._store.usable_disk_bytes():
             return
         for _ in range(WORKER_TRIES):
-            await self._worker.make_room(self._store.free_min_bytes + min(missing_bytes, WORKER_STEP_BYTES))
-            if arriving_bytes <= self._store.disk_room():
+            await self._worker.reclaim_space(self._store.free_min_bytes + min(missing_bytes, WORKER_STEP_BYTES))
+            if incoming_bytes <= self._store.usable_disk_bytes():
                 return
-        raise self._store.disk_full_error(missing_bytes, self._store.disk_room())
+        raise self._store.disk_full_error(missing_bytes, self._store.usable_disk_bytes())

@@ -11,50 +11,50 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-ANSWER_S = 30.0  # The upload stalls meanwhile, and its sender times out after a minute.
+RESPONSE_TIMEOUT_S = 30.0  # The upload stalls meanwhile, and its sender times out after a minute.
 
 
-class StoreRoomWanted(Struct, frozen=True, tag=True):
+class ReclaimSpaceRequest(Struct, frozen=True, tag=True):
     """Asks the worker to delete files until the store's disk has `free_bytes` free."""
 
     free_bytes: int
 
 
-class StoreRoomMade(Struct, frozen=True, tag=True):
+class ReclaimSpaceResponse(Struct, frozen=True, tag=True):
     """Sent once the worker has freed as much as it can for a request."""
 
-    request: StoreRoomWanted
+    request: ReclaimSpaceRequest
     evictable_bytes: int  # how much more the worker could still delete
 
 
 class LocalWorker:
     """The file server's proxy for the worker. Sends one request at a time, so uploads cannot flood the daemon."""
 
-    def __init__(self, send: Callable[[StoreRoomWanted], None]) -> None:
+    def __init__(self, send: Callable[[ReclaimSpaceRequest], None]) -> None:
         self._send = send
         self._lock = asyncio.Lock()
-        self._answers = asyncio.Queue[StoreRoomMade]()
+        self._responses = asyncio.Queue[ReclaimSpaceResponse]()
 
     async def evictable_bytes(self) -> int:
         """Return how many bytes the worker could delete, or 0 if it does not respond."""
-        answer = await self._ask(StoreRoomWanted(free_bytes=0))
-        return answer.evictable_bytes if answer is not None else 0
+        response = await self._request(ReclaimSpaceRequest(free_bytes=0))
+        return response.evictable_bytes if response is not None else 0
 
-    async def make_room(self, free_bytes: int) -> None:
+    async def reclaim_space(self, free_bytes: int) -> None:
         """Ask the worker to delete files until `free_bytes` are free, and wait. Best effort: measure afterwards."""
-        await self._ask(StoreRoomWanted(free_bytes))
+        await self._request(ReclaimSpaceRequest(free_bytes))
 
-    def on_answer(self, answer: StoreRoomMade) -> None:
+    def on_response(self, response: ReclaimSpaceResponse) -> None:
         if self._lock.locked():  # Otherwise the request was abandoned.
-            self._answers.put_nowait(answer)
+            self._responses.put_nowait(response)
 
-    async def _ask(self, request: StoreRoomWanted) -> StoreRoomMade | None:
+    async def _request(self, request: ReclaimSpaceRequest) -> ReclaimSpaceResponse | None:
         try:
-            async with asyncio.timeout(ANSWER_S), self._lock:
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._lock:
                 self._send(request)
                 while True:
-                    answer = await self._answers.get()
-                    if answer.request == request:
-                        return answer
+                    response = await self._responses.get()
+                    if response.request == request:
+                        return response
         except TimeoutError:
             return None

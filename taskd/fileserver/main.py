@@ -1,7 +1,7 @@
 """The file server: transfers archives between this machine, the leader and the standbys.
 
-It is a separate process, started by the daemon (daemon/file_process.py), so that gigabytes never pass through the event
-loop that sends heartbeats.
+It is a separate process, started by the daemon (daemon/file_server_monitor.py), so that gigabytes never pass through
+the event loop that sends heartbeats.
 
 It serves `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port over TLS.
 Non-leaders forward requests to the leader. Schedulers list each other's archives with `GET /v1/files/`. The leader's
@@ -34,16 +34,15 @@ from aiohttp import web
 from msgspec import Struct
 
 from taskd.api.failed_requests import CONNECTIONS, FailedRequests
-from taskd.api.restrictions import patterns_of
+from taskd.api.restrictions import allowed_type_patterns
 from taskd.api.server import unix_auth
-from taskd.api.server.https import TlsListener, plain_host
-from taskd.api.server.request_reader import accept_body, archive_size, body_parts
+from taskd.api.server.https import TlsListener, normalize_host
+from taskd.api.server.request_reader import archive_size, body_chunks, send_continue
 from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import Caller
 from taskd.config.settings import Config
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.errors import (
-    DirectoryHangs,
     DiskFull,
     Forbidden,
     NoLeader,
@@ -52,18 +51,19 @@ from taskd.errors import (
     TaskdError,
     TooLarge,
     Unavailable,
+    UserDirectoryUnresponsive,
 )
 from taskd.files.archive import PREFETCH_QUERY, SIZE_CHECK_NAME, WHILE_FETCHING_QUERY
-from taskd.files.keys import TaskRights, rights_of, task_of_ticket
-from taskd.files.upload import COPY_HEADER
+from taskd.files.keys import TaskPermissions, task_id_from_ticket, verify_task_key
+from taskd.files.upload import SNAPSHOT_HEADER
 from taskd.fileserver import replication
-from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecks, ClaimVerdict
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecker, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, send_growing_file, send_stored, send_while_fetching
+from taskd.fileserver.evictable_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, EvictableReplicator
 from taskd.fileserver.eviction import StoreEvictor
-from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
-from taskd.fileserver.old_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, OldReplicas
-from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
+from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, ReclaimSpaceResponse
+from taskd.fileserver.schedulers import TRANSFER_CHUNK_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
 from taskd.protocol.messages import NodeInfo
 from taskd.transport.handshake_limits import source_of
@@ -74,7 +74,7 @@ from taskd.util.ipc.stream_frames import STREAMS_PATH
 from taskd.util.system.descriptors import probe_descriptors
 from taskd.util.system.user_directory import UserDirectory
 
-IDLE_S = 75.0  # Timeout for receiving a request's headers.
+IDLE_TIMEOUT_S = 75.0  # Timeout for receiving a request's headers.
 # How long to keep draining a rejected body. Simple clients read the response only after sending everything.
 LINGER_S = 600.0
 CONNECTIONS_MAX = 250  # Per machine or local user. Another file server opens at most SCHEDULER_CONNECTIONS_MAX.
@@ -82,9 +82,11 @@ WORKER_CONNECTIONS_MAX = 4096  # Total for connections with a worker key, becaus
 STREAMS_MAX = 1024  # Total stream ends. Each can buffer about 1.6 MiB of unread data.
 USER_STREAMS_MAX = 200  # Per local user. Less than the half that the leader allows a whole machine.
 UPLOADS_MAX = 8  # Concurrent uploads to the leader per user, so that slow uploads cannot use up all connections.
-FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks share the quota of one worker-key machine.
-COUNT_COPIES_S = 5.0  # How long a submission waits for its files to be replicated.
-FETCH_S = 10.0  # How long a submission waits for files that only a standby may have, before the client resends them.
+# All such tasks share the quota of one worker-key machine.
+WORKER_ORIGIN_MACHINE = "tasks that were submitted on workers"
+REPLICATION_WAIT_S = 5.0  # How long a submission waits for its files to be replicated.
+# How long a submission waits for files that only a standby may have, before the client resends them.
+FETCH_TIMEOUT_S = 10.0
 USER_CHARS_MAX = 256  # User names are stored, and a worker key can invent them, so limit their length.
 MESSAGE_BYTES_MAX = 1 << 18
 PING = b"ping"  # Sent by the daemon. The file server replies with a Pong.
@@ -95,7 +97,7 @@ _ADMIN_HEADER = "X-Taskd-Admin"  # The user in USER_HEADER is an administrator.
 _WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented the user in USER_HEADER.
 _RESULT_HEADER = "X-Taskd-Result"  # The archive is a task's result. The value is the attempt's ticket.
 
-_decode_news = msgspec.msgpack.Decoder(Cluster | CheckedClaim | StoreRoomMade).decode
+_decode_daemon_message = msgspec.msgpack.Decoder(Cluster | CheckedClaim | ReclaimSpaceResponse).decode
 
 
 class Setup(Struct, frozen=True):
@@ -111,21 +113,23 @@ class Setup(Struct, frozen=True):
 class Pong(Struct, frozen=True, tag=True):
     """The response to a PING."""
 
-    fault: str  # Why this process cannot store or transfer files. Empty if it is healthy.
+    error: str  # Why this process cannot store or transfer files. Empty if it is healthy.
     problems: tuple[Problem, ...] = ()
 
 
 class FilesConnection(HttpConnection):
     """An HTTP connection and the identity of its peer."""
 
-    def __init__(self, process: FileProcess, http: web.Server) -> None:
-        super().__init__(http, keepalive_timeout=IDLE_S, lingering_time=LINGER_S, read_bufsize=PART_BYTES)
+    def __init__(self, file_server: FileServer, http: web.Server) -> None:
+        super().__init__(
+            http, keepalive_timeout=IDLE_TIMEOUT_S, lingering_time=LINGER_S, read_bufsize=TRANSFER_CHUNK_BYTES
+        )
         self.source = ""  # a local user's UID, or another machine's address
         self.node_id = 0  # 0 for a local process
         self.is_scheduler = False
         self.has_worker_key = False  # the peer has only the worker key
         self.caller: Caller | None = None  # set for a local user who may use the API; see `admit`
-        self._file_process = process
+        self._file_server = file_server
         self._connection_counter: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
         self._unknown_peer: socket.socket | None = None  # a local peer whose user has not been looked up yet
@@ -139,51 +143,51 @@ class FilesConnection(HttpConnection):
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except (Refused, OSError):
             transport.abort()
-        self.move_to_counter(self._file_process.connections)
-        worker_connections = self._file_process.worker_connections
-        is_beyond_total = self.has_worker_key and len(worker_connections) >= WORKER_CONNECTIONS_MAX
-        if self._file_process.connections[self.source] > CONNECTIONS_MAX:
+        self.move_to_counter(self._file_server.connections)
+        worker_connections = self._file_server.worker_connections
+        exceeds_worker_limit = self.has_worker_key and len(worker_connections) >= WORKER_CONNECTIONS_MAX
+        if self._file_server.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
-        elif is_beyond_total:
-            self._file_process.failures.failed(CONNECTIONS, Unavailable("too many worker connections are open"))
+        elif exceeds_worker_limit:
+            self._file_server.failures.failed(CONNECTIONS, Unavailable("too many worker connections are open"))
             transport.abort()
         else:
-            self._file_process.failures.succeeded(CONNECTIONS)
+            self._file_server.failures.succeeded(CONNECTIONS)
             if self.has_worker_key:
                 worker_connections.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         """Identify a local user by socket credentials, or a node by its TLS certificate."""
         if tls is None:
-            self.source = unix_auth.source_of(peer).partition("uid")[2]
+            self.source = unix_auth.describe_peer(peer).partition("uid")[2]
             self._unknown_peer = peer
             self._early_admission = asyncio.get_running_loop().create_task(self._admit_early())
         else:
             self._tls = tls
-            self.source = source_of(plain_host(peer.getpeername()[0]))
-            self.node_id, roles, key_role = self._file_process.ring.credentials_of(tls.context).identify(
+            self.source = source_of(normalize_host(peer.getpeername()[0]))
+            self.node_id, roles, key_role = self._file_server.ring.credentials_of(tls.context).identify(
                 tls.getpeercert(True)
             )
             self.is_scheduler = "scheduler" in roles
             self.has_worker_key = key_role == "worker"
             # Disconnect a peer that stops reading.
-            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.STALL_TIMEOUT_S * 1000))
 
     async def _admit_early(self) -> None:
         """Look up the local user as soon as the connection is made.
 
         Tasks can run under pooled accounts, and by the first request the account may belong to another owner.
         """
-        with contextlib.suppress(DirectoryHangs, OSError):  # The request retries and reports the error.
+        with contextlib.suppress(UserDirectoryUnresponsive, OSError):  # The request retries and reports the error.
             await self.admit()
 
     async def admit(self) -> None:
-        """Set `caller` if the peer is a local user who may use the API. Raises DirectoryHangs, OSError."""
+        """Set `caller` if the peer is a local user who may use the API. Raises UserDirectoryUnresponsive, OSError."""
         if self._unknown_peer is not None:
             with contextlib.suppress(Forbidden):  # The peer may still present a task key.
-                caller = await self._file_process.authenticator.admit(self._unknown_peer)
+                caller = await self._file_server.authenticator.admit(self._unknown_peer)
                 is_daemon = int(self.source) == os.geteuid()
-                if is_daemon or patterns_of(caller, self._file_process.restricted_users) is None:
+                if is_daemon or allowed_type_patterns(caller, self._file_server.restricted_users) is None:
                     self.caller = caller
             self._unknown_peer = None
 
@@ -191,7 +195,7 @@ class FilesConnection(HttpConnection):
         """Whether the peer's cluster key is still accepted. Its grace period may have expired since it connected."""
         try:
             if self._tls is not None:
-                self._file_process.ring.credentials_of(self._tls.context)
+                self._file_server.ring.credentials_of(self._tls.context)
         except Refused:
             return False
         return True
@@ -202,7 +206,7 @@ class FilesConnection(HttpConnection):
         if self._early_admission is not None:
             self._early_admission.cancel()
         self.move_to_counter(None)
-        self._file_process.worker_connections.discard(self)
+        self._file_server.worker_connections.discard(self)
 
     def move_to_counter(self, counter: Counter[str] | None) -> None:
         """Count this connection in `counter` instead of its current one, or stop counting it if None."""
@@ -213,7 +217,7 @@ class FilesConnection(HttpConnection):
         self._connection_counter = counter
 
 
-class FileProcess:
+class FileServer:
     """The file server's state and HTTP handlers."""
 
     def __init__(self, setup: Setup, control: socket.socket) -> None:
@@ -235,53 +239,57 @@ class FileProcess:
         self._worker = LocalWorker(self._send_to_daemon)
         has_both_roles = "worker" in setup.node.roles and not self._is_cache
         self._evictor = StoreEvictor(self._store, self._worker if has_both_roles else None)
-        self._replicas = replication.Copies(self._store, self._other_schedulers, self._evictor)
-        self._old_replicas = OldReplicas(self._store, self._other_schedulers, self._replicas, self._evictor)
+        self._replicas = replication.ArchiveReplicator(self._store, self._other_schedulers, self._evictor)
+        self._evictable_replicas = EvictableReplicator(
+            self._store, self._other_schedulers, self._replicas, self._evictor
+        )
         self._streams = StreamRelay(self._other_schedulers)
         self._control = control
-        self._claims = ClaimChecks(self._send_to_daemon)
+        self._claims = ClaimChecker(self._send_to_daemon)
 
     async def serve(self, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
-        serving: list[object] = [  # Holds references so that the servers and tasks stay alive.
+        servers: list[object] = [  # Holds references so that the servers and tasks stay alive.
             UnixListener(local, lambda: FilesConnection(self, http), self.failures),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
-            serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
-            serving.append(loop.create_task(self._replicas.keep_complete(self._send_to_daemon)))
-            serving.append(loop.create_task(self._old_replicas.keep_complete()))
-            serving.append(loop.create_task(self._evictor.keep_room()))
+            servers.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
+            servers.append(loop.create_task(self._replicas.sync_forever(self._send_to_daemon)))
+            servers.append(loop.create_task(self._evictable_replicas.sync_forever()))
+            servers.append(loop.create_task(self._evictor.maintain_free_space()))
         while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
-                self._send_to_daemon(Pong(_fault(self._directory), tuple(problem.bounded() for problem in problems)))
-            elif isinstance(news := _decode_news(message), CheckedClaim):
-                self._claims.on_answer(news)
-            elif isinstance(news, StoreRoomMade):
-                self._worker.on_answer(news)
+                self._send_to_daemon(
+                    Pong(_check_store_health(self._directory), tuple(problem.truncated() for problem in problems))
+                )
+            elif isinstance(decoded := _decode_daemon_message(message), CheckedClaim):
+                self._claims.on_response(decoded)
+            elif isinstance(decoded, ReclaimSpaceResponse):
+                self._worker.on_response(decoded)
             else:
-                await self._other_schedulers.change(news)
-                self._old_replicas.compare_now.set()
+                await self._other_schedulers.update_cluster(decoded)
+                self._evictable_replicas.compare_now.set()
                 self._replicas.compare_now.set()
 
-    def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | StoreRoomWanted) -> None:
+    def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | ReclaimSpaceRequest) -> None:
         with contextlib.suppress(OSError):
             self._control.send(msgspec.msgpack.encode(message))
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle a request, convert errors to JSON responses, and record the outcome for problem reports."""
-        kind = _kind_of(request)
+        kind = _request_kind(request)
         try:
-            response = await self._answer(request)
+            response = await self._dispatch(request)
         except TaskdError as error:
             failure = error
         except ConnectionError:
             raise
         except OSError as error:
-            failure = machine_error(error, self._store.node_name)
+            failure = storage_error(error, self._store.node_name)
         except Exception:
             self.failures.failed(kind, TaskdError())
             raise
@@ -292,25 +300,27 @@ class FileProcess:
         self.failures.failed(kind, failure)
         return web.json_response(error_document(failure), status=failure.status)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
         """Authorize a request and route it to its handler. Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
         if not client.has_valid_key():
             raise Forbidden("this cluster key is no longer accepted")
         name = request.path.removeprefix("/v1/files/")
-        task_rights = None
+        task_permissions = None
         if not client.node_id:
-            task_rights = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
+            task_permissions = verify_task_key(
+                self._secret, request.headers.get("Authorization", "").removeprefix("Bearer ")
+            )
             try:
                 await client.admit()
-            except DirectoryHangs:
-                if task_rights is None:  # A task key is sufficient to store results.
+            except UserDirectoryUnresponsive:
+                if task_permissions is None:  # A task key is sufficient to store results.
                     raise
         if not (client.node_id or client.caller):
-            if task_rights is None:
+            if task_permissions is None:
                 raise Forbidden("this user may not use this socket")
-            if request.method != "PUT" and not (_is_about_pack(request) or request.path.startswith(STREAMS_PATH)):
+            if request.method != "PUT" and not (_is_pack_request(request) or request.path.startswith(STREAMS_PATH)):
                 raise Forbidden("a task may only store its results")
 
         if request.path.startswith(STREAMS_PATH):
@@ -320,7 +330,7 @@ class FileProcess:
         if not NAME.fullmatch(name):
             if not (client.is_scheduler or is_local_admin):
                 raise NotFound
-            return await self._answer_about_store(request, client, name)
+            return await self._handle_store_request(request, client, name)
 
         used_header = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
         used_utc = None if used_header is None else float(used_header)
@@ -332,30 +342,32 @@ class FileProcess:
             case "PUT" if used_utc is not None:  # Only replication sends a last-use time.
                 return await self._put_replica(request, name, used_utc)
             case "PUT":
-                return await self._put(request, client, name, task_rights)
+                return await self._put(request, client, name, task_permissions)
             case "POST" if client.caller is not None and PREFETCH_QUERY in request.query:
                 self._replicas.prefetch(name)
                 return web.Response(status=HTTPStatus.ACCEPTED)
-            case "POST" | "DELETE" if _is_about_pack(request):
-                return await self._keep_or_release(request, name, _sender(request, client, task_rights), client)
+            case "POST" | "DELETE" if _is_pack_request(request):
+                return await self._renew_or_release_pack(
+                    request, name, _resolve_sender(request, client, task_permissions), client
+                )
             case "DELETE":
                 return await self._delete(request, client, name)
             case "POST" if client.is_scheduler:
                 sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-                await self._check_room(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
+                await self._check_space(int(request.headers.get(replication.SIZE_HEADER, 0)), sender)
                 return web.Response()
             case "POST" if is_local_admin:
                 return await self._replicate_and_count(name)
         raise NotFound
 
-    async def _answer_about_store(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
+    async def _handle_store_request(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
         """Handle a store-wide request from a scheduler or the local daemon: a lookup, a listing or a usage report."""
         if (request.method, name) == ("POST", LOOKUP_NAME):
             lookup = msgspec.msgpack.decode(await request.read(), type=ArchiveLookup)
-            absent = await self._old_replicas.look_up(lookup, asks_others=not client.is_scheduler)
+            absent = await self._evictable_replicas.look_up(lookup, should_query_others=not client.is_scheduler)
             return web.Response(body=msgspec.msgpack.encode(absent))
         if (request.method, name) == ("GET", LISTING_NAME):
-            return web.Response(body=msgspec.msgpack.encode(await asyncio.to_thread(self._old_replicas.listing)))
+            return web.Response(body=msgspec.msgpack.encode(await asyncio.to_thread(self._evictable_replicas.listing)))
         if (request.method, name) != ("GET", ""):
             raise NotFound
         if not client.is_scheduler:
@@ -366,14 +378,14 @@ class FileProcess:
             self._replicas.compare_now.set()
         return web.Response(body=await self._replicas.listing())
 
-    async def _check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
+    async def _check_space(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise TooLarge or DiskFull unless the store would accept `size` bytes from this sender."""
-        await self._evictor.count_worker_files(size)
+        await self._evictor.update_worker_evictable_bytes(size)
         try:
-            self._store.check_room(size, sender, is_result=is_result)
+            self._store.check_space(size, sender, is_result=is_result)
         except DiskFull:
             await self._evictor.refresh()  # Archives that just became evictable must not cause a rejection.
-            self._store.check_room(size, sender, is_result=is_result)
+            self._store.check_space(size, sender, is_result=is_result)
 
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Relay one end of a stream until it closes. Raises Unavailable if its source has too many open.
@@ -385,10 +397,10 @@ class FileProcess:
             client.move_to_counter(None)
             # An owner's login and tasks have different UIDs but share a quota.
             client.source = f"user {client.caller.user}"
-        own_count = self._stream_ends[client.source]
+        source_count = self._stream_ends[client.source]
         free_count = STREAMS_MAX - self._stream_ends.total()
         # A source gets half of what the others leave, so one machine cannot take everything.
-        if own_count >= free_count or (is_local and own_count >= USER_STREAMS_MAX):
+        if source_count >= free_count or (is_local and source_count >= USER_STREAMS_MAX):
             client.move_to_counter(self.connections)
             details = {"owner": client.source} if free_count else {}
             raise Unavailable("too many terminals and forwarded connections are open", details=details)
@@ -411,8 +423,8 @@ class FileProcess:
             if WHILE_FETCHING_QUERY not in request.query:
                 await self._replicas.fetch(name)
             else:
-                arriving = partial(self._replicas.open_upload, name)
-                response = await send_while_fetching(request, self._replicas.fetch(name), arriving)
+                get_active_upload = partial(self._replicas.active_upload, name)
+                response = await send_while_fetching(request, self._replicas.fetch(name), get_active_upload)
                 if response is not None:
                     return response
 
@@ -426,17 +438,17 @@ class FileProcess:
 
         headers = self._replica_headers(name) if client.is_scheduler else {}
         if request.method == "HEAD" or "Range" in request.headers:
-            return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
+            return web.FileResponse(self._store.path(name), TRANSFER_CHUNK_BYTES, headers=headers)
         return await send_stored(request, self._store, name, headers, on_damaged=self._replicas.compare_now.set)
 
     async def _get_while_uploading(
         self, request: web.BaseRequest, client: FilesConnection, name: str
     ) -> web.StreamResponse:
         """Handle another node's prefetch. An archive that is still being uploaded is streamed as it arrives."""
-        if not self._store.path(name).exists() and (found := self._replicas.open_upload(name)):
-            upload = found.upload
+        if not self._store.path(name).exists() and (active := self._replicas.active_upload(name)):
+            upload = active.upload
             headers = replication.replica_headers(upload.used_utc, upload.sender) if client.is_scheduler else {}
-            if (response := await send_growing_file(request, found, headers)) is not None:
+            if (response := await send_growing_file(request, active, headers)) is not None:
                 return response
         return await self._get(request, client, name, used_utc=None)
 
@@ -447,19 +459,21 @@ class FileProcess:
         try:
             used_utc = self._store.path(name).stat().st_mtime
         except FileNotFoundError:
-            raise self._store.why_absent(name) from None
+            raise self._store.not_found_error(name) from None
         return replication.replica_headers(used_utc, self._store.sender(name))
 
     async def _put(
-        self, request: web.BaseRequest, client: FilesConnection, name: str, task: TaskRights | None
+        self, request: web.BaseRequest, client: FilesConnection, name: str, task_permissions: TaskPermissions | None
     ) -> web.Response:
         """Store an upload if this node is the leader, otherwise forward it to the leader."""
-        is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
-        copy = CopyId.parse(request.headers.get(COPY_HEADER, "")) if is_result else None
-        sender = _sender(request, client, task)._replace(copy=copy.text if copy else "")
-        if not self._other_schedulers.is_led_from_here:
+        is_result = task_permissions is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
+        snapshot_id = SnapshotId.parse(request.headers.get(SNAPSHOT_HEADER, "")) if is_result else None
+        sender = _resolve_sender(request, client, task_permissions)._replace(
+            snapshot=snapshot_id.text if snapshot_id else ""
+        )
+        if not self._other_schedulers.is_local_leader:
             async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
-                return await self._forward_upload(request, name, sender, task)
+                return await self._forward_upload(request, name, sender, task_permissions)
         if is_result and client.has_worker_key:
             return await self._receive_claimed(request, client, name, sender)
         return await self._receive(request, name, sender, is_result=is_result)
@@ -474,13 +488,16 @@ class FileProcess:
         """
         ticket = request.headers[_RESULT_HEADER]
         verdict = ClaimVerdict.REFUTED
-        if (task_id := task_of_ticket(ticket)) is not None:
-            verdict = await self._claims.check(AttemptClaim(client.node_id, task_id, ticket, sender.user, sender.copy))
-        copy = CopyId.parse(sender.copy)
+        if (task_id := task_id_from_ticket(ticket)) is not None:
+            verdict = await self._claims.check(
+                AttemptClaim(client.node_id, task_id, ticket, sender.user, sender.snapshot)
+            )
+        snapshot_id = SnapshotId.parse(sender.snapshot)
         if verdict is ClaimVerdict.ASSIGNED:
             sender = sender._replace(machine="")
-        elif verdict is not ClaimVerdict.OF_WORKER and copy is not None and copy.is_result:
-            sender = sender._replace(copy=copy._replace(chain="").text)  # Prevent it from superseding snapshots.
+        elif verdict is not ClaimVerdict.ASSIGNED_WORKER_ORIGIN and snapshot_id is not None and snapshot_id.is_result:
+            # Prevent it from superseding snapshots.
+            sender = sender._replace(snapshot=snapshot_id._replace(chain="").text)
         try:
             return await self._receive(request, name, sender, is_result=True)
         except TooLarge as error:
@@ -498,16 +515,16 @@ class FileProcess:
             self._store.renew(name)  # The same archive may already be stored and about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
-            await self._check_room(size, sender, is_result=is_result)
+            await self._check_space(size, sender, is_result=is_result)
             if not is_result:  # A result is accepted even if the standbys are full: one replica is better than none.
-                await self._replicas.check_room(size, sender)
+                await self._replicas.check_space(size, sender)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
         if not self._store.path(name).exists():
             upload = self._store.receive(name, size, sender=sender, is_result=is_result)
-            accept_body(request)
-            await self._replicas.fill(upload, request.content)
-        return web.json_response({"copies": await self._replicas.copy(name)})
+            send_continue(request)
+            await self._replicas.receive_upload(upload, request.content)
+        return web.json_response({"copies": await self._replicas.replicate(name)})
 
     async def _put_replica(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
@@ -515,14 +532,14 @@ class FileProcess:
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
             size = archive_size(request)
-            await self._evictor.count_worker_files(size)
-            upload = self._store.receive_copy(name, size, sender, used_utc)
-            accept_body(request)
-            await self._replicas.fill(upload, request.content)
+            await self._evictor.update_worker_evictable_bytes(size)
+            upload = self._store.receive_replica(name, size, sender, used_utc)
+            send_continue(request)
+            await self._replicas.receive_upload(upload, request.content)
         return web.Response()
 
     async def _forward_upload(
-        self, request: web.BaseRequest, name: str, sender: Sender, task: TaskRights | None
+        self, request: web.BaseRequest, name: str, sender: Sender, task_permissions: TaskPermissions | None
     ) -> web.Response:
         """Stream a local upload to the leader. Other nodes get NoLeader and must contact the leader directly."""
         client = request.protocol
@@ -530,14 +547,14 @@ class FileProcess:
         if client.node_id:
             raise NoLeader
         headers = {"Content-Length": str(archive_size(request)), **sender_headers(sender)}
-        if task is not None:
-            headers[_RESULT_HEADER] = task.ticket
+        if task_permissions is not None:
+            headers[_RESULT_HEADER] = task_permissions.ticket
         # The client gets "100 Continue" only after the leader has accepted the size.
-        return await self._ask_leader("PUT", name, data=body_parts(request), headers=headers, expect100=True)
+        return await self._forward_to_leader("PUT", name, data=body_chunks(request), headers=headers, expect100=True)
 
-    async def _ask_leader(self, method: str, name: str, **options: Any) -> web.Response:
+    async def _forward_to_leader(self, method: str, name: str, **options: Any) -> web.Response:
         """Send a request to the leader and relay its response. Oversized or unsized responses are rejected."""
-        async with self._other_schedulers.ask(self._other_schedulers.leader(), method, name, **options) as response:
+        async with self._other_schedulers.request(self._other_schedulers.leader(), method, name, **options) as response:
             if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
                 raise self._other_schedulers.leader().error("the leader's response is too long")
             body = await response.read()
@@ -548,24 +565,24 @@ class FileProcess:
 
         Releasing another user's archive is a no-op rather than an error, because two users can upload the same bytes.
         """
-        asker = _sender(request, client, None)
-        is_for_user = not asker.is_admin and (not client.node_id or USER_HEADER in request.headers)
-        if is_for_user and self._store.sender(name).user not in ("", asker.user):
+        requester = _resolve_sender(request, client, None)
+        is_for_user = not requester.is_admin and (not client.node_id or USER_HEADER in request.headers)
+        if is_for_user and self._store.sender(name).user not in ("", requester.user):
             return web.Response()
-        if self._other_schedulers.is_led_from_here:
+        if self._other_schedulers.is_local_leader:
             await self._replicas.release(
-                name, is_cleaned=asker.is_admin and replication.CLEANED_HEADER in request.headers
+                name, is_cleaned=requester.is_admin and replication.CLEANED_HEADER in request.headers
             )
             return web.Response()
         self._store.release(name)
         if not client.node_id:
-            async with self._other_schedulers.ask(
-                self._other_schedulers.leader(), "DELETE", name, headers=sender_headers(asker)
+            async with self._other_schedulers.request(
+                self._other_schedulers.leader(), "DELETE", name, headers=sender_headers(requester)
             ):
                 pass
         return web.Response()
 
-    async def _keep_or_release(
+    async def _renew_or_release_pack(
         self, request: web.BaseRequest, name: str, sender: Sender, client: FilesConnection
     ) -> web.Response:
         """Renew (POST) or release (DELETE) a pack, which is one archive of a snapshot.
@@ -573,22 +590,24 @@ class FileProcess:
         A task renews the packs that its next snapshot reuses, and may release only those that it uploaded for the same
         snapshot. Non-leaders forward the request.
         """
-        copy = CopyId.parse(request.headers[COPY_HEADER])
-        assert copy is not None
-        if not self._other_schedulers.is_led_from_here:
+        snapshot_id = SnapshotId.parse(request.headers[SNAPSHOT_HEADER])
+        assert snapshot_id is not None
+        if not self._other_schedulers.is_local_leader:
             if client.node_id:
                 raise NoLeader
-            return await self._ask_leader(request.method, name, headers=sender_headers(sender._replace(copy=copy.text)))
+            return await self._forward_to_leader(
+                request.method, name, headers=sender_headers(sender._replace(snapshot=snapshot_id.text))
+            )
         if request.method == "POST":
-            await self._fetch_in_time(name)
+            await self._fetch_with_timeout(name)
             self._store.renew(name)
-        elif self._store.copy_id(name) == copy and self._store.sender(name).user == sender.user:
+        elif self._store.snapshot_id(name) == snapshot_id and self._store.sender(name).user == sender.user:
             await self._replicas.release(name)
         return web.json_response({})
 
-    async def _fetch_in_time(self, name: str) -> None:
+    async def _fetch_with_timeout(self, name: str) -> None:
         try:
-            await asyncio.wait_for(self._replicas.fetch(name), FETCH_S)
+            await asyncio.wait_for(self._replicas.fetch(name), FETCH_TIMEOUT_S)
         except TimeoutError:
             raise Unavailable(
                 f"timed out fetching the files {name} from another scheduler", details={"node": ""}
@@ -596,20 +615,22 @@ class FileProcess:
 
     async def _replicate_and_count(self, name: str) -> web.Response:
         """Renew and replicate an archive that a new task needs, and respond with its replica count."""
-        await self._fetch_in_time(name)
+        await self._fetch_with_timeout(name)
         self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
-            count = await asyncio.wait_for(self._replicas.copy(name), COUNT_COPIES_S)
+            count = await asyncio.wait_for(self._replicas.replicate(name), REPLICATION_WAIT_S)
         return web.json_response({"copies": count})
 
 
-def _is_about_pack(request: web.BaseRequest) -> bool:
+def _is_pack_request(request: web.BaseRequest) -> bool:
     """Whether this is a task's request to renew or release a snapshot pack."""
-    return request.method in ("POST", "DELETE") and CopyId.parse(request.headers.get(COPY_HEADER, "")) is not None
+    return (
+        request.method in ("POST", "DELETE") and SnapshotId.parse(request.headers.get(SNAPSHOT_HEADER, "")) is not None
+    )
 
 
-def _kind_of(request: web.BaseRequest) -> str:
+def _request_kind(request: web.BaseRequest) -> str:
     """Classify a request for FailedRequests. Requests that can fail independently get different kinds."""
     if request.path.startswith(STREAMS_PATH):
         return "streams"
@@ -625,11 +646,11 @@ def _kind_of(request: web.BaseRequest) -> str:
     return "deletions" if request.method == "DELETE" else "lookups"
 
 
-def _fault(directory: Path) -> str:
+def _check_store_health(directory: Path) -> str:
     """Return the reason why the store in `directory` is unusable, or "" if it is healthy."""
-    _, shortage = probe_descriptors()
-    if shortage is not None:
-        return shortage.strerror or str(shortage)
+    _, descriptor_error = probe_descriptors()
+    if descriptor_error is not None:
+        return descriptor_error.strerror or str(descriptor_error)
     try:
         return os.strerror(errno.EROFS) if os.statvfs(directory).f_flag & os.ST_RDONLY else ""
     except FileNotFoundError:  # The directory is created with the first archive.
@@ -638,10 +659,10 @@ def _fault(directory: Path) -> str:
         return error.strerror or str(error)
 
 
-def machine_error(error: OSError, node_name: str) -> TaskdError:
+def storage_error(error: OSError, node_name: str) -> TaskdError:
     """Convert a local OSError into an API error that tells the sender to keep its files and retry."""
-    kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
-    return kind(f"files cannot be stored or read on {node_name}: {error.strerror}")
+    error_class = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
+    return error_class(f"files cannot be stored or read on {node_name}: {error.strerror}")
 
 
 async def _next_message(control: socket.socket) -> bytes:
@@ -654,7 +675,7 @@ async def _next_message(control: socket.socket) -> bytes:
 
 def sender_of(caller: Caller) -> Sender:
     """Return the sender to charge for an API caller's uploads."""
-    return Sender(caller.user, caller.is_admin, FROM_WORKERS if caller.origin == "worker" else "")
+    return Sender(caller.user, caller.is_admin, WORKER_ORIGIN_MACHINE if caller.origin == "worker" else "")
 
 
 def sender_headers(sender: Sender) -> dict[str, str]:
@@ -664,18 +685,22 @@ def sender_headers(sender: Sender) -> dict[str, str]:
         headers[_ADMIN_HEADER] = "1"
     if sender.machine:
         headers[_WORKER_HEADER] = "1"
-    if sender.copy:
-        headers[COPY_HEADER] = sender.copy
+    if sender.snapshot:
+        headers[SNAPSHOT_HEADER] = sender.snapshot
     return headers
 
 
-def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
+def _resolve_sender(
+    request: web.BaseRequest, client: FilesConnection, task_permissions: TaskPermissions | None
+) -> Sender:
     """Determine who is charged for an upload.
 
     Administrators and other nodes may act on behalf of a user. A node with a worker key cannot act as an administrator.
     """
-    if task is not None:
-        return Sender(task.owner, machine=FROM_WORKERS if task.origin == "worker" else "")
+    if task_permissions is not None:
+        return Sender(
+            task_permissions.owner, machine=WORKER_ORIGIN_MACHINE if task_permissions.origin == "worker" else ""
+        )
     caller = client.caller
     if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
         return sender_of(caller)
@@ -683,19 +708,21 @@ def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights 
     user = unquote(quoted)[:USER_CHARS_MAX] or "?"
     if client.has_worker_key:
         return Sender(user, machine=client.source)
-    return Sender(user, _ADMIN_HEADER in request.headers, FROM_WORKERS if _WORKER_HEADER in request.headers else "")
+    return Sender(
+        user, _ADMIN_HEADER in request.headers, WORKER_ORIGIN_MACHINE if _WORKER_HEADER in request.headers else ""
+    )
 
 
 async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
-    await FileProcess(setup, control).serve(local, remote)
+    await FileServer(setup, control).serve(local, remote)
     # Exit immediately: the next daemon needs the socket and port. The next file server removes partial files.
     os._exit(0)
 
 
 def main(arguments: list[str]) -> None:
     """Run the file server. `arguments` are descriptors: the control socket, files.sock and a scheduler's file port."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # The daemon handles these and then closes the control socket.
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, signal.SIG_IGN)  # The daemon handles these and then closes the control socket.
     asyncio.run(_serve(*(socket.socket(fileno=int(fd)) for fd in arguments)))

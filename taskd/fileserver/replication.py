@@ -27,32 +27,32 @@ from taskd.errors import (
     TooLarge,
     TooSlow,
     Unavailable,
-    message_in,
+    error_message_from_response,
 )
 from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Sender, Upload, parse_sender
-from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER, OpenUpload
+from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER, ActiveUpload
 from taskd.fileserver.eviction import StoreEvictor
-from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
+from taskd.fileserver.schedulers import CONNECT_TIMEOUT_S, Cluster, FilesPort, OtherSchedulers
 
-SILENCE_S = 60.0  # A transfer that makes no progress for this long is abandoned.
+STALL_TIMEOUT_S = 60.0  # A transfer that makes no progress for this long is abandoned.
 # Slower replication to a standby is abandoned. The standby fetches the archive later.
-COPY_BYTES_PER_S_MIN = 1 << 20
+REPLICATION_BYTES_PER_S_MIN = 1 << 20
 # A standby that takes longer to confirm a release learns of it in the next sync.
-RELEASE_S = 5.0
-ROOM_S = 5.0  # The standby's file server may have to start first.
+RELEASE_TIMEOUT_S = 5.0
+SPACE_CHECK_TIMEOUT_S = 5.0  # The standby's file server may have to start first.
 PREFETCHES_MAX = 8  # Each holds a connection to the leader for the duration of an upload.
-COMPARE_S = 60.0
-COMPARE_AGAIN_S = 2.0  # Delay between syncs while replicas are missing.
+SYNC_INTERVAL_S = 60.0
+SYNC_RETRY_S = 2.0  # Delay between syncs while replicas are missing.
 USED_HEADER = "X-Taskd-Used"  # Sent to another scheduler: the archive's last-use time on this node.
 CLEANED_HEADER = "X-Taskd-Cleaned"  # Sent by the daemon and to standbys: `taskd clean` deleted the archive.
 # Sent to another scheduler: who is charged for the archive, so that user quotas survive a failover.
 SENDER_HEADER = "X-Taskd-Sender"
 SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the number of bytes to check space for.
 
-_REFUSALS = {kind.status: kind for kind in (TooLarge, DiskFull)}
+_SPACE_ERRORS_BY_STATUS = {kind.status: kind for kind in (TooLarge, DiskFull)}
 # A client waits for replication, with a total timeout of 30 s. An unresponsive standby fetches the archive later.
-_QUESTION_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=CONNECT_S)
+_HEAD_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=CONNECT_TIMEOUT_S)
 _Result = TypeVar("_Result")
 
 
@@ -63,7 +63,7 @@ class Comparison(Struct, frozen=True, tag=True):
     problems: dict[int | None, str]  # by the other scheduler's node ID; None for a local error
 
 
-class Copies:
+class ArchiveReplicator:
     """Receives, fetches and replicates this node's archives."""
 
     def __init__(self, store: ArchiveStore, others: OtherSchedulers, evictor: StoreEvictor) -> None:
@@ -74,22 +74,22 @@ class Copies:
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._prefetches: dict[str, asyncio.Task[None]] = {}
         # Maps to `ActiveUpload.settled`. An archive gets its final name before the rename is durable.
-        self._open_uploads: dict[Upload, asyncio.Future[None]] = {}
+        self._active_uploads: dict[Upload, asyncio.Future[None]] = {}
         self._replication_tasks: dict[str, asyncio.Task[int]] = {}
 
-    async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
+    async def receive_upload(self, upload: Upload, content: aiohttp.StreamReader) -> None:
         """Write `content` to an upload and commit it. Raises TaskdError, OSError, aiohttp.ClientError."""
-        self._open_uploads[upload] = asyncio.get_running_loop().create_future()
+        self._active_uploads[upload] = asyncio.get_running_loop().create_future()
         try:
             while True:
-                async with asyncio.timeout(SILENCE_S):
-                    part = await content.readany()
-                if not part:
+                async with asyncio.timeout(STALL_TIMEOUT_S):
+                    chunk = await content.readany()
+                if not chunk:
                     break
-                await self._evictor.make_room(len(part))
-                await self._evictor.take_room_from_worker(len(part), upload.missing_bytes)
-                await asyncio.to_thread(upload.write, part)
-            await asyncio.to_thread(upload.keep)
+                await self._evictor.reclaim_space(len(chunk))
+                await self._evictor.reclaim_from_worker(len(chunk), upload.missing_bytes)
+                await asyncio.to_thread(upload.write, chunk)
+            await asyncio.to_thread(upload.commit)
         except TimeoutError:
             raise TooSlow from None
         finally:
@@ -99,13 +99,13 @@ class Copies:
     async def _close_upload(self, upload: Upload) -> None:
         """Close an upload's file, delete it if incomplete, and update the store's accounting."""
         try:
-            await asyncio.to_thread(upload.drop)
+            await asyncio.to_thread(upload.close)
         finally:
-            for other, settled in self._open_uploads.items():
+            for other, settled in self._active_uploads.items():
                 if other.path == upload.path and not settled.done():
                     settled.set_result(None)
-            del self._open_uploads[upload]
-        self._store.end(upload)
+            del self._active_uploads[upload]
+        self._store.finish_upload(upload)
 
     # -- Single archives -----------------------------------------------------------------------------------------------
 
@@ -120,8 +120,8 @@ class Copies:
 
         A failure is ignored, because `fetch` then downloads the archive normally.
         """
-        is_on_its_way = name in self._downloads or self.open_upload(name) is not None
-        is_needed = not (is_on_its_way or self._other_schedulers.is_led_from_here or self._store.path(name).exists())
+        is_in_transit = name in self._downloads or self.active_upload(name) is not None
+        is_needed = not (is_in_transit or self._other_schedulers.is_local_leader or self._store.path(name).exists())
         if is_needed and len(self._prefetches) < PREFETCHES_MAX:
             _start_once(self._prefetches, name, lambda: self._follow_upload(name))
 
@@ -130,38 +130,41 @@ class Copies:
         while name in self._prefetches:
             await asyncio.wait([self._prefetches[name]])
 
-    def open_upload(self, name: str) -> OpenUpload | None:
+    def active_upload(self, name: str) -> ActiveUpload | None:
         """Return the newest in-progress upload of this archive, if any."""
-        for upload, settled in reversed(self._open_uploads.items()):
+        for upload, settled in reversed(self._active_uploads.items()):
             if upload.path.name == name:
-                return OpenUpload(upload, settled)
+                return ActiveUpload(upload, settled)
         return None
 
-    async def copy(self, name: str) -> int:
+    async def replicate(self, name: str) -> int:
         """Try to replicate an archive to all connected schedulers, and return its replica count."""
         return await _single_flight(self._replication_tasks, name, lambda: self._send_to_all(name))
 
-    async def check_room(self, size: int, sender: Sender) -> None:
+    async def check_space(self, size: int, sender: Sender) -> None:
         """Raise TooLarge or DiskFull if any connected scheduler would reject `size` bytes from this sender.
 
         Unresponsive schedulers are ignored, so that they cannot block the cluster.
         """
         ports = self._other_schedulers.cluster.schedulers
-        for refusal in await asyncio.gather(*(self._refusal_of(port, size, sender) for port in ports)):
-            if refusal is not None:
-                raise refusal
+        for rejection in await asyncio.gather(*(self._check_space_on(port, size, sender) for port in ports)):
+            if rejection is not None:
+                raise rejection
 
-    async def _refusal_of(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
+    async def _check_space_on(self, port: FilesPort, size: int, sender: Sender) -> TaskdError | None:
         """Return a scheduler's error if it has no space for `size` bytes, or None if it does or is unresponsive."""
         headers = {SIZE_HEADER: str(size), SENDER_HEADER: sender.text}
-        timeout = aiohttp.ClientTimeout(ROOM_S)
+        timeout = aiohttp.ClientTimeout(SPACE_CHECK_TIMEOUT_S)
         with contextlib.suppress(Unavailable):
-            async with self._other_schedulers.ask(
+            async with self._other_schedulers.request(
                 port, "POST", SIZE_CHECK_NAME, headers=headers, timeout=timeout
             ) as response:
-                if kind := _REFUSALS.get(response.status):
-                    text = f"the scheduler {port.name} must keep a copy, but {message_in(await response.json())}"
-                    return kind(text, details={"node": port.name})
+                if error_class := _SPACE_ERRORS_BY_STATUS.get(response.status):
+                    text = (
+                        f"the scheduler {port.name} must keep a copy, but "
+                        f"{error_message_from_response(await response.json())}"
+                    )
+                    return error_class(text, details={"node": port.name})
         return None
 
     async def release(self, name: str, *, is_cleaned: bool = False) -> None:
@@ -179,18 +182,18 @@ class Copies:
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
         """Notify one scheduler of a release through the headers of a HEAD request. Failures are ignored."""
         with contextlib.suppress(Unavailable):
-            async with self._other_schedulers.ask(
-                port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)
+            async with self._other_schedulers.request(
+                port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_TIMEOUT_S)
             ):
                 pass
 
     async def _download(self, name: str, used_utc: float | None) -> None:
         """Try each scheduler, the leader first. If none sends the archive, raise the most informative error."""
         cluster = self._other_schedulers.cluster
-        problem: TaskdError = self._store.why_absent(name)
+        best_error: TaskdError = self._store.not_found_error(name)
         is_leader_listed = any(port.node_id == cluster.leader for port in cluster.schedulers)
-        if not self._other_schedulers.is_led_from_here and not is_leader_listed:
-            problem = NoLeader()
+        if not self._other_schedulers.is_local_leader and not is_leader_listed:
+            best_error = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
                 with contextlib.suppress(Conflict):
@@ -198,15 +201,15 @@ class Copies:
                 # The download was corrupt. Retry with sender-side verification, which removes a corrupt replica.
                 return await self._download_from(port, name, used_utc, {})
             except NotFound as error:
-                if isinstance(error, FilesDeleted) and type(problem) is NotFound:
-                    problem = error
+                if isinstance(error, FilesDeleted) and type(best_error) is NotFound:
+                    best_error = error
             except Unavailable as error:
-                problem = error
+                best_error = error
             except Conflict:
-                problem = port.error(f"the files {name} arrived damaged from {port.name}")
+                best_error = port.error(f"the files {name} arrived damaged from {port.name}")
             except TooSlow:
-                problem = port.error(f"{port.name} stopped sending the files {name}")
-        raise problem
+                best_error = port.error(f"{port.name} stopped sending the files {name}")
+        raise best_error
 
     async def _follow_upload(self, name: str) -> None:
         headers = {FOLLOWS_UPLOAD_HEADER: "1", RECEIVER_VERIFIES_HEADER: "1"}
@@ -218,27 +221,29 @@ class Copies:
         Raises NotFound if that scheduler has no valid replica, Conflict for corrupt data, and whatever `receive_upload`
         raises.
         """
-        async with self._other_schedulers.ask(port, "GET", name, headers=headers, timeout=_idle_timeout()) as response:
+        async with self._other_schedulers.request(
+            port, "GET", name, headers=headers, timeout=_idle_timeout()
+        ) as response:
             if response.status == HTTPStatus.NOT_FOUND:
-                raise await _deletion_in(response) or NotFound()
+                raise await _parse_deletion_error(response) or NotFound()
             if response.status != HTTPStatus.OK:
                 raise port.error(f"{port.name} did not send the files {name}: {response.status}")
-            theirs_utc = float(response.headers.get(USED_HEADER, inf))
-            if self._store.is_cleaned_copy(name, theirs_utc):
+            remote_used_utc = float(response.headers.get(USED_HEADER, inf))
+            if self._store.is_cleaned_replica(name, remote_used_utc):
                 raise NotFound
-            if self._store.is_expired(theirs_utc):
-                used_utc = theirs_utc  # Reading an evictable result must not extend its retention.
+            if self._store.is_expired(remote_used_utc):
+                used_utc = remote_used_utc  # Reading an evictable result must not extend its retention.
             sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
             size = response.content_length or 0
-            await self._evictor.count_worker_files(size)
+            await self._evictor.update_worker_evictable_bytes(size)
             try:
-                upload = self._store.receive_copy(name, size, sender, used_utc)
+                upload = self._store.receive_replica(name, size, sender, used_utc)
             except DiskFull:
                 if name in self._prefetches or not self._prefetches:
                     raise
                 await self._cancel_prefetches()
-                upload = self._store.receive_copy(name, size, sender, used_utc)
-            await self.fill(upload, response.content)
+                upload = self._store.receive_replica(name, size, sender, used_utc)
+            await self.receive_upload(upload, response.content)
 
     async def _cancel_prefetches(self) -> None:
         """Release the space reserved by prefetches. One may be following an upload from a dead worker."""
@@ -249,12 +254,12 @@ class Copies:
 
     async def _send_to_all(self, name: str) -> int:
         """Send an archive to all connected schedulers, and return how many have it, including this one."""
-        are_there = await asyncio.gather(
+        has_replica = await asyncio.gather(
             *(self._send(port, name) for port in self._other_schedulers.cluster.schedulers)
         )
-        if not all(are_there):
+        if not all(has_replica):
             self.compare_now.set()
-        return 1 + sum(are_there)
+        return 1 + sum(has_replica)
 
     async def _send(self, port: FilesPort, name: str) -> bool:
         """Send an archive to a standby. Returns whether the standby has the archive now."""
@@ -262,14 +267,16 @@ class Copies:
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
             headers = replica_headers(status.st_mtime, self._store.sender(name))
-            async with self._other_schedulers.ask(
-                port, "HEAD", name, headers=headers, timeout=_QUESTION_TIMEOUT
+            async with self._other_schedulers.request(
+                port, "HEAD", name, headers=headers, timeout=_HEAD_TIMEOUT
             ) as response:
                 if response.ok:
                     return True
-            timeout = aiohttp.ClientTimeout(SILENCE_S + status.st_size / COPY_BYTES_PER_S_MIN, sock_connect=CONNECT_S)
+            timeout = aiohttp.ClientTimeout(
+                STALL_TIMEOUT_S + status.st_size / REPLICATION_BYTES_PER_S_MIN, sock_connect=CONNECT_TIMEOUT_S
+            )
             with path.open("rb") as file:
-                async with self._other_schedulers.ask(
+                async with self._other_schedulers.request(
                     port, "PUT", name, headers=headers, data=file, expect100=True, timeout=timeout
                 ) as response:
                     return response.ok
@@ -282,38 +289,38 @@ class Copies:
         archives = await asyncio.to_thread(self._store.all)
         return "".join(f"{name} {used_utc}\n" for name, used_utc, _ in archives).encode()
 
-    async def keep_complete(self, report: Callable[[Comparison], object]) -> None:
+    async def sync_forever(self, report: Callable[[Comparison], object]) -> None:
         """Periodically compare with the other schedulers and fetch missing archives, until canceled."""
         while True:
             self.compare_now.clear()
-            if pause_s := await self.complete(report):
+            if delay_s := await self.sync_once(report):
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.compare_now.wait(), pause_s)
+                    await asyncio.wait_for(self.compare_now.wait(), delay_s)
 
-    async def complete(self, report: Callable[[Comparison], object]) -> float:
+    async def sync_once(self, report: Callable[[Comparison], object]) -> float:
         """Compare archives with all other schedulers, report the differences, and fetch what is missing here.
 
         Returns the delay until the next sync, which is 0 if anything was fetched because the report is then stale.
         """
         cluster = self._other_schedulers.cluster
-        lacking: dict[str, float] = {}
+        missing: dict[str, float] = {}
         problems: dict[int | None, str] = {}
         try:
             for port in cluster.schedulers:
-                if difference := await self._compare(port, lacking):
+                if difference := await self._compare(port, missing):
                     problems[port.node_id] = difference
         except OSError as error:
             problems[None] = f"the leader cannot use its files: {error}"
         report(Comparison(cluster, problems))
-        pause_s = COMPARE_AGAIN_S if problems else COMPARE_S
-        for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
+        delay_s = SYNC_RETRY_S if problems else SYNC_INTERVAL_S
+        for name in sorted(missing, key=missing.__getitem__, reverse=True):
             # On failure, the next sync retries.
             with contextlib.suppress(TaskdError, OSError):
-                await self.fetch(name, lacking[name])
-                pause_s = 0.0
-        return pause_s
+                await self.fetch(name, missing[name])
+                delay_s = 0.0
+        return delay_s
 
-    async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
+    async def _compare(self, port: FilesPort, missing: dict[str, float]) -> str:
         """Compare local archives with another scheduler's, and describe the difference ("" if there is none).
 
         Adds remote-only archives to `missing` with their last-use times. Also adopts the leader's last-use times, and
@@ -321,51 +328,53 @@ class Copies:
         """
         in_transit = self._in_transit()
         # List local archives first. Otherwise one that arrives in between would appear to be missing remotely.
-        ours = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
+        local = {name: used_utc for name, used_utc, _ in await asyncio.to_thread(self._store.all)}
         in_transit |= self._in_transit()
         try:
-            theirs = await self._listing_of(port)
+            remote = await self._fetch_listing(port)
         except Unavailable as error:
             return error.message
 
         if port.node_id == self._other_schedulers.cluster.leader:
-            self._adopt_times_of_use(ours, theirs)
-        wanted_here = [
-            it for it in self._unexpired(theirs) - ours.keys() if not self._store.is_cleaned_copy(it, theirs[it])
+            self._adopt_last_use_times(local, remote)
+        needed = [
+            it for it in self._unexpired(remote) - local.keys() if not self._store.is_cleaned_replica(it, remote[it])
         ]
-        for name in filter(self._store.is_old, wanted_here):
-            self._store.renew(name, theirs[name])
+        for name in filter(self._store.is_evictable, needed):
+            self._store.renew(name, remote[name])
 
-        only_theirs = [name for name in wanted_here if not self._store.path(name).exists()]
-        only_ours = self._unexpired(ours) - theirs.keys() - in_transit - self._replication_tasks.keys()
-        lacking.update((name, theirs[name]) for name in only_theirs)
-        if only_ours:
-            archives = _archive_count_text(len(only_ours))
+        only_remote = [name for name in needed if not self._store.path(name).exists()]
+        only_local = self._unexpired(local) - remote.keys() - in_transit - self._replication_tasks.keys()
+        missing.update((name, remote[name]) for name in only_remote)
+        if only_local:
+            archives = _archive_count_text(len(only_local))
             return f"{port.name} is missing {archives}: if this persists, free up space there"
-        if only_theirs:
-            return f"the leader still has to fetch {_archive_count_text(len(only_theirs))} from {port.name}"
+        if only_remote:
+            return f"the leader still has to fetch {_archive_count_text(len(only_remote))} from {port.name}"
         return ""
 
-    def _adopt_times_of_use(self, ours: dict[str, float], leaders: dict[str, float]) -> None:
+    def _adopt_last_use_times(self, local: dict[str, float], leader_times: dict[str, float]) -> None:
         """Adopt the leader's last-use time for each archive that both stores have."""
-        for name in ours.keys() & leaders.keys():
-            if ours[name] != leaders[name]:
-                self._store.renew(name, leaders[name])
+        for name in local.keys() & leader_times.keys():
+            if local[name] != leader_times[name]:
+                self._store.renew(name, leader_times[name])
 
     def _in_transit(self) -> set[str]:
         """Return the archives that this node is receiving or sending to the standbys."""
         # A replication task that just failed and requested a sync stays registered for one more loop iteration.
-        sending = {name for name, copying in self._replication_tasks.items() if not copying.done()}
-        return sending | {upload.path.name for upload in self._open_uploads}
+        sending = {name for name, task in self._replication_tasks.items() if not task.done()}
+        return sending | {upload.path.name for upload in self._active_uploads}
 
     def _unexpired(self, used_by_name: dict[str, float]) -> set[str]:
         return {name for name, used_utc in used_by_name.items() if not self._store.is_expired(used_utc)}
 
-    async def _listing_of(self, port: FilesPort) -> dict[str, float]:
+    async def _fetch_listing(self, port: FilesPort) -> dict[str, float]:
         """Fetch another scheduler's archive names and last-use times. Raises Unavailable."""
         listing: dict[str, float] = {}
         count_max = self._store.count_max
-        async with self._other_schedulers.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
+        async with self._other_schedulers.request(
+            port, "GET", "", timeout=aiohttp.ClientTimeout(STALL_TIMEOUT_S)
+        ) as response:
             response.raise_for_status()
             try:
                 async for line in response.content:
@@ -383,14 +392,14 @@ def replica_headers(used_utc: float, sender: Sender) -> dict[str, str]:
     return {USED_HEADER: str(used_utc), SENDER_HEADER: sender.text}
 
 
-async def _deletion_in(response: aiohttp.ClientResponse) -> FilesDeleted | None:
+async def _parse_deletion_error(response: aiohttp.ClientResponse) -> FilesDeleted | None:
     """Return the FilesDeleted error in a 404 response, if it contains one."""
-    answer = await response.json()
-    return FilesDeleted(message_in(answer)) if answer["error"]["code"] == FilesDeleted.code else None
+    body = await response.json()
+    return FilesDeleted(error_message_from_response(body)) if body["error"]["code"] == FilesDeleted.code else None
 
 
 def _idle_timeout() -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=SILENCE_S)
+    return aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=STALL_TIMEOUT_S)
 
 
 def _archive_count_text(count: int) -> str:
@@ -398,14 +407,14 @@ def _archive_count_text(count: int) -> str:
 
 
 async def _single_flight(
-    running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
+    running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
     """Run `operation` once for all concurrent callers with the same name. It continues if they are canceled."""
-    return await asyncio.shield(_start_once(running, name, work))
+    return await asyncio.shield(_start_once(running, name, operation))
 
 
 def _start_once(
-    running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
+    running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> asyncio.Task[_Result]:
     def on_done(task: asyncio.Task[_Result]) -> None:
         del running[name]
@@ -413,6 +422,6 @@ def _start_once(
             task.exception()  # Retrieve it, or asyncio logs the error when all callers are gone.
 
     if name not in running:
-        running[name] = asyncio.create_task(work())
+        running[name] = asyncio.create_task(operation())
         running[name].add_done_callback(on_done)
     return running[name]

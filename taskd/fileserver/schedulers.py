@@ -15,9 +15,9 @@ from yarl import URL
 from taskd.errors import NoLeader, Refused, Unavailable
 from taskd.transport.keyring import KeyRing, server_name
 
-CONNECT_S = 10.0  # Generous, because the other scheduler's file server may have to start first.
-CALLS_MAX = 200  # per scheduler
-PART_BYTES = 1 << 20
+CONNECT_TIMEOUT_S = 10.0  # Generous, because the other scheduler's file server may have to start first.
+SCHEDULER_CONNECTIONS_MAX = 200  # per scheduler
+TRANSFER_CHUNK_BYTES = 1 << 20
 
 
 class FilesPort(Struct, frozen=True):
@@ -31,9 +31,9 @@ class FilesPort(Struct, frozen=True):
     # Changes each time that scheduler starts, so even a quick restart changes the Cluster.
     boot: int
 
-    def error(self, problem: str) -> Unavailable:
+    def error(self, message: str) -> Unavailable:
         """Build an error attributed to this scheduler or the network path to it."""
-        return Unavailable(problem, details={"node": self.name})
+        return Unavailable(message, details={"node": self.name})
 
 
 class Cluster(Struct, frozen=True, tag=True):
@@ -46,17 +46,17 @@ class Cluster(Struct, frozen=True, tag=True):
 class OtherSchedulers:
     """Maintains one HTTP session per remote scheduler."""
 
-    def __init__(self, own_id: int, ring: KeyRing) -> None:
+    def __init__(self, local_id: int, ring: KeyRing) -> None:
         self.cluster = Cluster(None, ())
-        self._own_id = own_id
+        self._local_id = local_id
         self._ring = ring
         self._sessions: dict[int, aiohttp.ClientSession] = {}
         self._open_responses: dict[aiohttp.ClientResponse, aiohttp.ClientSession] = {}
 
     @property
-    def is_led_from_here(self) -> bool:
+    def is_local_leader(self) -> bool:
         """Whether this node is the leader."""
-        return self.cluster.leader == self._own_id
+        return self.cluster.leader == self._local_id
 
     def leader(self) -> FilesPort:
         """Return the leader's file port. Raises NoLeader unless the leader is another connected node."""
@@ -72,7 +72,7 @@ class OtherSchedulers:
         """Open a raw TLS connection to another scheduler's file port, for a stream. Raises Unavailable."""
         try:
             credentials = self._ring.credentials_to_dial((port.fingerprint,))
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 transport, _ = await asyncio.get_running_loop().create_connection(
                     asyncio.Protocol,
                     port.host,
@@ -81,34 +81,36 @@ class OtherSchedulers:
                     server_hostname=server_name(credentials),
                 )
         except (Refused, OSError) as error:
-            raise port.error(f"{port.name} ({port.host}, port {port.port}): {_reason(error)}") from error
+            raise port.error(
+                f"{port.name} ({port.host}, port {port.port}): {_describe_connection_error(error)}"
+            ) from error
         return transport
 
-    async def change(self, cluster: Cluster) -> None:
+    async def update_cluster(self, cluster: Cluster) -> None:
         """Apply a new cluster view. Transfers with departed schedulers fail now rather than after a TCP timeout."""
         self.cluster = cluster
-        for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
-            session = self._sessions.pop(lost)
+        for lost_id in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
+            session = self._sessions.pop(lost_id)
             for response in [
-                response for response, its_session in self._open_responses.items() if its_session is session
+                response for response, response_session in self._open_responses.items() if response_session is session
             ]:
                 response.close()  # Closing the session does not wake a reader that is waiting for more of the body.
             await session.close()
 
     @contextlib.asynccontextmanager
-    async def ask(
+    async def request(
         self, port: FilesPort, method: str, name: str, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a request to another scheduler. Raises Unavailable, including if the transfer is interrupted."""
-        problem = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
+        prefix = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
         if port not in self.cluster.schedulers:
-            raise port.error(f"{problem}: it is gone")
+            raise port.error(f"{prefix}: it is gone")
         if port.node_id not in self._sessions:
             self._sessions[port.node_id] = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=CALLS_MAX),
-                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_S),
+                connector=aiohttp.TCPConnector(limit=SCHEDULER_CONNECTIONS_MAX),
+                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
                 auto_decompress=False,
-                read_bufsize=PART_BYTES,
+                read_bufsize=TRANSFER_CHUNK_BYTES,
             )
         session = self._sessions[port.node_id]
         url = URL.build(scheme="https", host=port.host, port=port.port, path=f"/v1/files/{name}")
@@ -118,21 +120,21 @@ class OtherSchedulers:
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:
                 if session.closed:
-                    raise port.error(f"{problem}: it is gone")
+                    raise port.error(f"{prefix}: it is gone")
                 self._open_responses[response] = session
                 try:
                     yield response
                 finally:
                     del self._open_responses[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
-            raise port.error(f"{problem}: {_reason(error)}") from error
+            raise port.error(f"{prefix}: {_describe_connection_error(error)}") from error
         except (AssertionError, RuntimeError) as error:  # aiohttp raises these if its session was closed.
             if not session.closed:
                 raise
-            raise port.error(f"{problem}: it is gone") from error
+            raise port.error(f"{prefix}: it is gone") from error
 
 
-def _reason(error: BaseException) -> str:
+def _describe_connection_error(error: BaseException) -> str:
     """Describe a connection error for users. aiohttp's message repeats the address and includes the TLS context."""
     if isinstance(error, aiohttp.ClientConnectorError):
         error = error.__cause__ or error

@@ -15,10 +15,10 @@ from typing import NamedTuple, cast
 
 from taskd.errors import Conflict, NoLeader, NotFound, Unavailable
 from taskd.fileserver.schedulers import FilesPort, OtherSchedulers
-from taskd.util.ipc.stream_frames import SWITCHED, Side, request_head
+from taskd.util.ipc.stream_frames import UPGRADE_RESPONSE, Side, build_stream_request
 
 JOIN_TIMEOUT_S = 10.0
-CHECK_S = 0.25
+CHECK_INTERVAL_S = 0.25
 # Detects a dead machine after about a minute. A peer that merely stops reading is not disconnected.
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3, socket.TCP_USER_TIMEOUT: 0}
 _PATH = re.compile(r"([0-9a-f]{32})/(client|task)")
@@ -29,7 +29,7 @@ class SplicedEnd(asyncio.Protocol):
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self.transport = transport
-        self.other: SplicedEnd | None = None
+        self.peer: SplicedEnd | None = None
         self.closed = asyncio.Event()
         self._previous_protocol = transport.get_protocol()
         transport.set_protocol(self)
@@ -39,9 +39,9 @@ class SplicedEnd(asyncio.Protocol):
             for option, value in _KEEPALIVE.items():
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
-    def join(self, other: SplicedEnd) -> None:
-        self.other = other
-        other.other = self
+    def join(self, peer: SplicedEnd) -> None:
+        self.peer = peer
+        peer.peer = self
 
     def abort(self) -> None:
         """Close immediately, unless already closed: aborting a closed TLS transport raises AttributeError."""
@@ -49,25 +49,25 @@ class SplicedEnd(asyncio.Protocol):
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        if self.other is None:
+        if self.peer is None:
             self.transport.abort()  # Sending before the ends are joined is a protocol violation.
-        elif not self.other.transport.is_closing():
-            self.other.transport.write(data)
+        elif not self.peer.transport.is_closing():
+            self.peer.transport.write(data)
 
     def pause_writing(self) -> None:
-        if self.other is not None and not self.other.transport.is_closing():
-            self.other.transport.pause_reading()
+        if self.peer is not None and not self.peer.transport.is_closing():
+            self.peer.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        if self.other is not None and not self.other.transport.is_closing():
-            self.other.transport.resume_reading()
+        if self.peer is not None and not self.peer.transport.is_closing():
+            self.peer.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-        if self.other is not None and exc is not None:
-            self.other.abort()
-        elif self.other is not None and not self.other.transport.is_closing():
-            self.other.transport.close()  # Flushes buffered data first.
+        if self.peer is not None and exc is not None:
+            self.peer.abort()
+        elif self.peer is not None and not self.peer.transport.is_closing():
+            self.peer.transport.close()  # Flushes buffered data first.
         self._previous_protocol.connection_lost(exc)
 
 
@@ -93,25 +93,25 @@ class StreamRelay:
 
         TaskdError is raised only before anything has been written.
         """
-        found = _PATH.fullmatch(path)
-        if found is None:
+        match = _PATH.fullmatch(path)
+        if match is None:
             raise NotFound
         leader = None
-        if self._other_schedulers.is_led_from_here:
-            end = await self._join_ends(found[1], found[2], transport)
+        if self._other_schedulers.is_local_leader:
+            end = await self._join_ends(match[1], match[2], transport)
         elif is_local:
             leader = self._other_schedulers.leader()
-            end = await self._splice_to_leader(leader, request_head(found[1], cast(Side, found[2])), transport)
+            end = await self._splice_to_leader(leader, build_stream_request(match[1], cast(Side, match[2])), transport)
         else:
             raise NoLeader
         # A stream survives a leader change as long as the scheduler that joined it stays connected.
         while not end.closed.is_set():
             if not is_allowed() or (leader is not None and not self._other_schedulers.is_connected(leader.node_id)):
-                assert end.other is not None
-                end.other.abort()
+                assert end.peer is not None
+                end.peer.abort()
                 end.abort()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(end.closed.wait(), CHECK_S)
+                await asyncio.wait_for(end.closed.wait(), CHECK_INTERVAL_S)
 
     async def _splice_to_leader(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
         """Splice a local end to a new connection to the leader, and send `request` on it.
@@ -130,19 +130,19 @@ class StreamRelay:
     async def _join_ends(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
         """On the leader, join this end of a stream to the other end, waiting for it if necessary."""
         if name not in self._unpaired_ends:
-            return await self._wait_for_other(name, side, transport)
+            return await self._wait_for_peer(name, side, transport)
         other_side, other_transport, joined = self._unpaired_ends[name]
         if other_side == side or joined.done() or other_transport.is_closing():
             raise Conflict("this end of the stream is taken")
         end = SplicedEnd(transport)
-        other = SplicedEnd(other_transport)
-        end.join(other)
-        joined.set_result(other)
-        transport.write(SWITCHED)
-        other_transport.write(SWITCHED)
+        peer = SplicedEnd(other_transport)
+        end.join(peer)
+        joined.set_result(peer)
+        transport.write(UPGRADE_RESPONSE)
+        other_transport.write(UPGRADE_RESPONSE)
         return end
 
-    async def _wait_for_other(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
+    async def _wait_for_peer(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
         """Wait until the other end of a stream arrives and joins this one. Raises Unavailable after a timeout."""
         joined: asyncio.Future[SplicedEnd] = asyncio.get_running_loop().create_future()
         self._unpaired_ends[name] = _UnpairedEnd(side, transport, joined)

@@ -9,9 +9,9 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
-from taskd.install.program_copies import SYSTEM_COMMAND, user_command
+from taskd.install.installations import SYSTEM_COMMAND, user_command
 
-NOBODY = 65534
+NOBODY_ID = 65534
 TIMEOUT_S = 60.0
 _SYSTEM_PATH = f"{SYSTEM_COMMAND.parent}:/usr/bin"  # Every user has these directories in PATH.
 
@@ -21,38 +21,38 @@ def installed_command(*, is_system: bool) -> str | None:
     return shutil.which("taskd", path=_SYSTEM_PATH if is_system else f"{user_command().parent}:{_SYSTEM_PATH}")
 
 
-def fault_of_command(command: str, program: Sequence[str]) -> str:
+def diagnose_command(command: str, program: Sequence[str]) -> str:
     """Explain why `command` is not the same taskd as the service's program, or return "" if it is."""
-    found = version_of([command])
-    if not found:
+    command_version = read_version([command])
+    if not command_version:
         return f"the command {command} does not start taskd for an ordinary user"
-    wanted = version_of(program)
-    if wanted and found != wanted:
-        return f"the command {command} is {found}, but the service is {wanted}"
+    service_version = read_version(program)
+    if service_version and command_version != service_version:
+        return f"the command {command} is {command_version}, but the service is {service_version}"
     return ""
 
 
-def repair_of_system_command(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
+def system_command_advice(command: str, program: Sequence[str], roles: Sequence[str]) -> str:
     """Return advice for an administrator when the system-wide `taskd` command fails or has the wrong version.
 
     If the service's program is at fault, it must be reinstalled. Otherwise the command is replaced.
     """
-    if os.path.realpath(command) == os.path.realpath(program[0]) or not version_of(program):
+    if os.path.realpath(command) == os.path.realpath(program[0]) or not read_version(program):
         return f"install {program[0]} again, so that all users can run it"
     return f"sudo rm {command} && sudo {shlex.join(program)} install --role {','.join(roles)} --now"
 
 
-def version_of(command: Sequence[str]) -> str:
+def read_version(command: Sequence[str]) -> str:
     """Return the output of `COMMAND --version`, such as "taskd 1.0.0", or "" if it fails or is another program.
 
     Root runs the command as `nobody`, because it may load code that any user can modify.
     """
     is_root = os.geteuid() == 0
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [*command, "--version"],
-            user=NOBODY if is_root else None,
-            group=NOBODY if is_root else None,
+            user=NOBODY_ID if is_root else None,
+            group=NOBODY_ID if is_root else None,
             extra_groups=[] if is_root else None,
             env={"PATH": _SYSTEM_PATH} if is_root else None,
             cwd="/",
@@ -64,4 +64,4 @@ def version_of(command: Sequence[str]) -> str:
         )
     except (subprocess.SubprocessError, OSError):
         return ""
-    return done.stdout.decode().strip() if re.fullmatch(rb"taskd[ -~]*\n", done.stdout) else ""
+    return process.stdout.decode().strip() if re.fullmatch(rb"taskd[ -~]*\n", process.stdout) else ""

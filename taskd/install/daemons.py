@@ -9,8 +9,8 @@ from pathlib import Path
 
 from taskd import version
 from taskd.errors import ConfigError
-from taskd.install.steps import StepFailed, Steps, is_active, run_program
-from taskd.install.unit_files import ROLES, unit, user_unit
+from taskd.install.steps import InstallSteps, StepFailed, is_active, run_program
+from taskd.install.unit_files import ROLES, system_unit, user_unit
 from taskd.util.system import paths
 
 
@@ -21,16 +21,18 @@ class ServiceDaemons:
         self.is_system = is_system
         self._scope = [] if is_system else ["--user"]
 
-    def check_unmasked(self, steps: Steps, roles: Sequence[str]) -> None:
+    def check_unmasked(self, steps: InstallSteps, roles: Sequence[str]) -> None:
         """Raise ConfigError if systemd would refuse to enable one of these roles."""
-        if steps.is_dry or steps.is_image:
+        if steps.is_dry_run or steps.is_image:
             return
         for role in roles:
             if self._property(role, "LoadState") == "masked":
                 systemctl = "sudo systemctl" if self.is_system else "systemctl --user"
                 raise ConfigError(f"the {role} is masked", advice=f"first run `{systemctl} unmask {self._unit(role)}`")
 
-    def start(self, steps: Steps, roles: Sequence[str], read_at_start: Sequence[Path], *, has_changed: bool) -> None:
+    def start(
+        self, steps: InstallSteps, roles: Sequence[str], startup_files: Sequence[Path], *, has_changed: bool
+    ) -> None:
         """Start these roles, and restart each daemon that is running with an outdated program, unit, key or settings.
 
         The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
@@ -43,11 +45,11 @@ class ServiceDaemons:
             is_running = self.is_running(role)
             if role not in roles and not is_running:
                 continue
-            is_outdated = has_changed or (is_running and self._is_older_than(role, read_at_start))
+            is_outdated = has_changed or (is_running and self._is_older_than(role, startup_files))
             try:
                 steps.run("systemctl", *self._scope, "restart" if is_outdated else "start", self._unit(role))
             except StepFailed as error:
-                reason = self._last_logged(role) or error.message
+                reason = self._last_log_line(role) or error.message
                 raise StepFailed(f"the {role} does not start: {reason}", advice=self.log_command(role)) from None
 
     def is_running(self, role: str) -> bool:
@@ -71,20 +73,20 @@ class ServiceDaemons:
         change_times_utc = [max(file.lstat().st_ctime, file.stat().st_ctime) for file in files if os.path.exists(file)]
         return any(0 <= time.time() - changed_utc < age_s for changed_utc in change_times_utc)
 
-    def _last_logged(self, role: str) -> str:
+    def _last_log_line(self, role: str) -> str:
         """Return the daemon's last log line since its latest start; empty if it cannot be read."""
         invocation = f"_SYSTEMD_INVOCATION_ID={self._property(role, 'InvocationID')}"
         return run_program("journalctl", "--quiet", "--output=cat", "--lines=1", invocation).stdout.strip()
 
     def _property(self, role: str, name: str) -> str:
-        shown = run_program("systemctl", *self._scope, "show", "--value", f"--property={name}", self._unit(role))
-        return shown.stdout.strip()
+        process = run_program("systemctl", *self._scope, "show", "--value", f"--property={name}", self._unit(role))
+        return process.stdout.strip()
 
     def _unit(self, role: str) -> str:
-        return unit(role) if self.is_system else user_unit(paths.host_name(), role)
+        return system_unit(role) if self.is_system else user_unit(paths.host_name(), role)
 
 
-def file_of_program(program: Sequence[str]) -> Path:
+def upgrade_marker_file(program: Sequence[str]) -> Path:
     """Return a file that an in-place upgrade of this program rewrites, so its age shows whether a restart is needed.
 
     This is the executable, or a taskd module if the command is a Python interpreter with arguments.

@@ -12,27 +12,27 @@ from taskd.util.system import paths
 
 def check_same_cluster(path: Path, keys: Keys) -> None:
     """Raise ConfigError if the file contains another cluster's key."""
-    before = load_keys(path)
-    if before is not None and before.current.fingerprint not in keys.lineage:
+    existing = load_keys(path)
+    if existing is not None and existing.current.fingerprint not in keys.lineage:
         sudo = "sudo " if os.geteuid() == 0 and path.is_relative_to(paths.SYSTEM.state) else ""
         raise ConfigError(
-            f"this machine belongs to another cluster, {before.current.fingerprint}. To move it to this one, "
+            f"this machine belongs to another cluster, {existing.current.fingerprint}. To move it to this one, "
             f"stop taskd there and delete its key {path}, or run there: {sudo}taskd uninstall --purge --role ROLE"
         )
 
 
 def check_scheduler_key(path: Path, keys: Keys | None, *, is_system: bool) -> None:
     """Raise ConfigError if a scheduler would have only a worker key, counting both the file and the new `keys`."""
-    roles = {found.role for found in (load_keys(path), keys) if found is not None}
+    roles = {candidate.role for candidate in (load_keys(path), keys) if candidate is not None}
     if roles == {"worker"}:
-        show = show_command("scheduler", is_system=is_system)
+        show_key = key_show_command("scheduler", is_system=is_system)
         raise ConfigError(
-            f"this machine has the worker key, and a scheduler needs the key that `{show}` prints on a scheduler",
+            f"this machine has the worker key, and a scheduler needs the key that `{show_key}` prints on a scheduler",
             advice=f"store that key with `{'sudo ' if is_system else ''}taskd key import`, and repeat this command",
         )
 
 
-def show_command(role: str, *, is_system: bool) -> str:
+def key_show_command(role: str, *, is_system: bool) -> str:
     """Return the command that prints a role's key on a machine with the same kind of service."""
     return f"{'sudo ' if is_system else ''}taskd key show --role {role}"
 
@@ -42,12 +42,12 @@ def store_key(path: Path, keys: Keys) -> bool:
 
     A scheduler key is never replaced by a worker key: machines that share a home directory share this file.
     """
-    before = load_keys(path)
-    if before is not None and before.text == keys.text:
+    existing = load_keys(path)
+    if existing is not None and existing.text == keys.text:
         return False
-    if before is not None and (before.role, keys.role) == ("scheduler", "worker"):
-        if before.current.fingerprint == keys.current.fingerprint:
+    if existing is not None and (existing.role, keys.role) == ("scheduler", "worker"):
+        if existing.current.fingerprint == keys.current.fingerprint:
             return False
         raise ConfigError(f"{path} contains a scheduler key, and this is a worker key; use --force to replace it")
-    keys.save(path, force=before is not None and before.current.fingerprint in keys.lineage)
+    keys.save(path, force=existing is not None and existing.current.fingerprint in keys.lineage)
     return True

@@ -17,25 +17,26 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from taskd.errors import ConfigError
-from taskd.install.unit_files import untrusted_part
+from taskd.install.unit_files import untrusted_ancestor
 
 
 def check_linked_code(program: str) -> None:
     """Raise ConfigError if the environment of this Python or script imports code that non-root users can modify."""
     for packages in _package_directories(Path(program)):
-        for source, linked in _links(packages):
+        for source, linked in _linked_directories(packages):
             for path in (linked, Path(os.path.realpath(linked))):
-                if (part := untrusted_part(path) or _open_to_all(path)) is not None:
+                if (unsafe_path := untrusted_ancestor(path) or _world_writable_path(path)) is not None:
                     raise ConfigError(
-                        f"{source} makes taskd import from {linked}, and {part} can be changed by users other than "
+                        f"{source} makes taskd import from {linked}, and {unsafe_path} can be changed by users other "
+                        "than "
                         "root. They could run code as the service and as root",
                         advice="install that package again, without -e",
                     )
 
 
-def _open_to_all(path: Path) -> Path | None:
+def _world_writable_path(path: Path) -> Path | None:
     """Return `path` or its nearest existing ancestor if it is world-writable (so anyone could add a module)."""
-    nearest = next(part for part in (path, *path.parents) if os.path.exists(part))
+    nearest = next(candidate for candidate in (path, *path.parents) if os.path.exists(candidate))
     return nearest if nearest.stat().st_mode & stat.S_IWOTH else None
 
 
@@ -47,7 +48,7 @@ def _package_directories(program: Path) -> list[Path]:
     return [Path(directory) for directory in site.getsitepackages()] if str(program) == sys.executable else []
 
 
-def _links(packages: Path) -> Iterator[tuple[Path, Path]]:
+def _linked_directories(packages: Path) -> Iterator[tuple[Path, Path]]:
     """Yield (file, directory) for each file that references another code directory. The files are never executed."""
     for file in sorted(packages.glob("*.pth")):
         with contextlib.suppress(OSError):

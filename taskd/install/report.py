@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 
-from taskd.install.own_program import executable_of
+from taskd.install.program_path import executable_of
 from taskd.install.readiness import Readiness
 from taskd.install.request import InstallRequest
 from taskd.install.system_service import SystemService
@@ -22,7 +22,7 @@ def lines_after_install(
 ) -> list[str]:
     """Wait until the service works or its problem is clear, and return the lines to print. Raises TaskdError."""
     is_system = service.daemons.is_system
-    taskd = _as_typed(request.program)
+    taskd = _command_for_advice(request.program)
     as_owner = f"sudo {taskd}" if is_system else taskd
     enabled = service.enabled_roles()
     lines = [
@@ -31,23 +31,23 @@ def lines_after_install(
         if role not in request.roles
     ]
     readiness = Readiness(request, service.daemons, enabled, service.config(), service.key_path(), as_owner)
-    if (missing := readiness.wait(on_long_wait)) is not None:
-        return [*lines, f"installed, but {missing.what}. Next: {missing.next_step}"]
-    if leader := readiness.leader_elsewhere():
+    if (problem := readiness.wait(on_long_wait)) is not None:
+        return [*lines, f"installed, but {problem.description}. Next: {problem.next_step}"]
+    if leader := readiness.remote_leader_name():
         lines.insert(0, f"joined the cluster that {leader} leads")
     verb = "runs" if "worker" in request.roles else "schedules"
     if not is_system:
         return [*lines, f"ready: {host_name()} {verb} tasks for you alone. Next: {taskd} run -- hostname"]
-    return [*lines, f"ready: {host_name()} {verb} tasks for all users in the group taskd. Next: {_first_use()}"]
+    return [*lines, f"ready: {host_name()} {verb} tasks for all users in the group taskd. Next: {_next_step_text()}"]
 
 
-def lines_after_removal(roles_before: Sequence[str], roles_left: Sequence[str]) -> list[str]:
-    removed = [role for role in roles_before if role not in roles_left]
+def lines_after_removal(roles_before: Sequence[str], remaining_roles: Sequence[str]) -> list[str]:
+    removed = [role for role in roles_before if role not in remaining_roles]
     if not removed:
         return []
     host = host_name()
-    if roles_left:
-        result = f"{host} is only a {roles_left[0]} now, so tasks need a {removed[0]} on another machine"
+    if remaining_roles:
+        result = f"{host} is only a {remaining_roles[0]} now, so tasks need a {removed[0]} on another machine"
     else:
         result = f"{host} no longer runs taskd as a service"
     return [
@@ -56,17 +56,17 @@ def lines_after_removal(roles_before: Sequence[str], roles_left: Sequence[str]) 
     ]
 
 
-def _as_typed(program: Sequence[str]) -> str:
+def _command_for_advice(program: Sequence[str]) -> str:
     """Return how to write this program in advice: `taskd` if PATH resolves to it, otherwise its full path."""
     executable = executable_of(program)
-    found = shutil.which("taskd")
-    same = {os.path.realpath(path) for path in (executable, program[0], sys.argv[0]) if path is not None}
-    if found is not None and os.path.realpath(found) in same:
+    on_path = shutil.which("taskd")
+    equivalents = {os.path.realpath(path) for path in (executable, program[0], sys.argv[0]) if path is not None}
+    if on_path is not None and os.path.realpath(on_path) in equivalents:
         return "taskd"
     return shlex.join(program if executable is None else [executable])
 
 
-def _first_use() -> str:
+def _next_step_text() -> str:
     """Return the next step after installing the system service, which only members of the `taskd` group can use.
 
     A user who ran sudo was just added, which takes effect at the next login. Root may have to add someone.
@@ -74,5 +74,5 @@ def _first_use() -> str:
     if os.environ.get("SUDO_UID", "0") != "0":
         return "log in again, and run: taskd run -- hostname"
     if not socket_group.members():
-        return socket_group.command_to_add(["USER"])
+        return socket_group.add_to_group_command(["USER"])
     return "taskd run -- hostname"

@@ -8,10 +8,10 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from taskd.errors import ConfigError
-from taskd.install.steps import Steps
+from taskd.install.steps import InstallSteps
 
 
-def change_settings(steps: Steps, path: str, values: Mapping[str, object]) -> bool:
+def change_settings(steps: InstallSteps, path: str, values: Mapping[str, object]) -> bool:
     """Set values by `section.key`, and return whether the file changed. A list is merged into the existing list.
 
     Raises ConfigError, StepFailed.
@@ -25,10 +25,10 @@ def change_settings(steps: Steps, path: str, values: Mapping[str, object]) -> bo
     for key, value in values.items():
         section, _, name = key.partition(".")
         table = document.setdefault(section, tomlkit.table())
-        before = table.get(name)
-        wanted = value
-        if isinstance(value, list) and isinstance(before, list):
-            wanted = [*before, *(item for item in value if item not in before)]
-        if wanted != before:
-            table[name] = wanted
+        existing = table.get(name)
+        desired = value
+        if isinstance(value, list) and isinstance(existing, list):
+            desired = [*existing, *(item for item in value if item not in existing)]
+        if desired != existing:
+            table[name] = desired
     return steps.write(path, tomlkit.dumps(document))

@@ -20,27 +20,27 @@ class StepFailed(TaskdError):
     code = "step_failed"
 
 
-class Steps:
+class InstallSteps:
     """Modifies a machine, or a disk image under `root`. All methods can raise StepFailed.
 
     `log` receives one line per step. Unless `is_verbose`, it receives only the steps that are left to the user.
     """
 
-    def __init__(self, root: Path, is_dry: bool, say: Callable[[str], None], *, is_verbose: bool = True) -> None:
+    def __init__(self, root: Path, is_dry_run: bool, log: Callable[[str], None], *, is_verbose: bool = True) -> None:
         self.root = root
         self.is_image = root != Path("/")
-        self.is_dry = is_dry
-        self._say = say
+        self.is_dry_run = is_dry_run
+        self._log = log
         self._is_verbose = is_verbose
 
-    def report(self, verb: str, what: str) -> None:
+    def report(self, verb: str, description: str) -> None:
         """Print one step. Unless verbose, print only "skip" steps, because they leave something for the user to do."""
         if self._is_verbose or verb == "skip":
-            self._say(f"{verb:8} {what}")
+            self._log(f"{verb:8} {description}")
 
     def check_systemd(self) -> None:
         """Raise ConfigError unless systemd manages this machine. A dry run or a disk image does not need it."""
-        if not (self.is_dry or self.is_image or _BOOTED.exists()):
+        if not (self.is_dry_run or self.is_image or _BOOTED.exists()):
             raise ConfigError("systemd does not manage this machine: start taskd with the service manager that does")
 
     def read(self, name: str) -> str | None:
@@ -52,16 +52,16 @@ class Steps:
     def write(self, name: str, text: str) -> bool:
         """Write a file, preserving its mode and owner. Returns whether it is new or changed."""
         path = self._path(name)
-        before = self.read(name)
-        if before == text:
-            self.report("keep", f"{_shown(name)}: unchanged")
+        existing = self.read(name)
+        if existing == text:
+            self.report("keep", f"{_display_path(name)}: unchanged")
             return False
-        if not self.is_dry:
+        if not self.is_dry_run:
             try:
-                _replace(path.resolve(), text)
+                _write_atomically(path.resolve(), text)
             except OSError as error:
                 raise StepFailed(f"{path} cannot be written: {error.strerror}") from None
-        self.report("write" if before is None else "replace", _shown(name))
+        self.report("write" if existing is None else "replace", _display_path(name))
         return True
 
     def link(self, path: Path, target: Path) -> None:
@@ -69,7 +69,7 @@ class Steps:
         if path.is_symlink() and path.readlink() == target:
             self.report("keep", f"{path}: unchanged")
             return
-        if not self.is_dry:
+        if not self.is_dry_run:
             temporary = path.with_name(f".{path.name}.new")
             try:
                 path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -85,21 +85,21 @@ class Steps:
         path = self._path(name)
         if not path.exists() and not path.is_symlink():
             return False
-        if not self.is_dry and path.is_dir() and not path.is_symlink():
+        if not self.is_dry_run and path.is_dir() and not path.is_symlink():
             _remove_directory(path)
-        elif not self.is_dry:
+        elif not self.is_dry_run:
             path.unlink()
             if path.parent.suffix == ".d" and "@" in path.parent.name and not any(path.parent.iterdir()):
                 path.parent.rmdir()  # the empty drop-in directory of a unit
-        self.report("remove", _shown(name))
+        self.report("remove", _display_path(name))
         return True
 
     def run(self, *command: str) -> None:
         self.report("run", " ".join(command))
-        if not self.is_dry:
-            done = run_program(*command)
-            if done.returncode != 0:
-                raise StepFailed(f"`{' '.join(command)}` failed: {(done.stderr or done.stdout).strip()}")
+        if not self.is_dry_run:
+            process = run_program(*command)
+            if process.returncode != 0:
+                raise StepFailed(f"`{' '.join(command)}` failed: {(process.stderr or process.stdout).strip()}")
 
     def _path(self, name: str) -> Path:
         return self.root / name.lstrip("/")
@@ -114,13 +114,13 @@ def _remove_directory(path: Path) -> None:
         raise StepFailed(f"{path} cannot be removed: {error.filename}: {error.strerror}") from None
 
 
-def _make_writable(top: Path) -> None:
+def _make_writable(directory_root: Path) -> None:
     """Give the owner full access to all directories of a tree, so that it can be deleted.
 
     Data in a worker's cache is read-only, and tasks can leave directories with any permissions.
     """
-    top.chmod(0o700)
-    for directory, names, _ in os.walk(top):
+    directory_root.chmod(0o700)
+    for directory, names, _ in os.walk(directory_root):
         for path in (Path(directory, name) for name in names):
             if not path.is_symlink():
                 path.chmod(0o700)
@@ -136,15 +136,15 @@ def run_program(*command: str) -> subprocess.CompletedProcess[str]:
         raise StepFailed(f"`{' '.join(command)}` did not finish within {COMMAND_TIMEOUT_S:.0f} s") from None
 
 
-def is_active(*systemctl_words: str) -> bool:
+def is_active(*systemctl_arguments: str) -> bool:
     """Whether a unit is running or starting. The arguments are its name, plus `--user` for a user unit."""
     if shutil.which("systemctl") is None:
         return False
-    state = run_program("systemctl", "is-active", *systemctl_words).stdout.strip()
+    state = run_program("systemctl", "is-active", *systemctl_arguments).stdout.strip()
     return state not in ("inactive", "failed", "unknown", "")
 
 
-def _replace(path: Path, text: str) -> None:
+def _write_atomically(path: Path, text: str) -> None:
     """Write a file atomically. An existing file keeps its owner and mode, and a new one is readable by all."""
     temporary = path.with_name(f".{path.name}.new")
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -159,6 +159,6 @@ def _replace(path: Path, text: str) -> None:
     temporary.replace(path)
 
 
-def _shown(name: str) -> str:
+def _display_path(name: str) -> str:
     """Return a file's absolute path as the installed machine sees it, without the disk image's root."""
     return "/" + name.lstrip("/")

@@ -15,20 +15,20 @@ from pathlib import Path
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
-from taskd.install.daemons import ServiceDaemons, file_of_program
-from taskd.install.installed import system_roles
-from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
-from taskd.install.own_program import executable_of
-from taskd.install.program_copies import (
+from taskd.install.daemons import ServiceDaemons, upgrade_marker_file
+from taskd.install.installations import (
     SYSTEM_COMMAND,
     SYSTEM_PROGRAMS,
     link_command,
-    remove_copies,
-    remove_unused_copies,
+    remove_installations,
+    remove_unused_installations,
 )
+from taskd.install.installed import system_roles
+from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
+from taskd.install.program_path import executable_of
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
-from taskd.install.steps import Steps
+from taskd.install.steps import InstallSteps
 from taskd.install.unit_files import (
     CONFIG,
     DAEMON_STATE,
@@ -39,16 +39,16 @@ from taskd.install.unit_files import (
     STATE,
     STOP_ORDER,
     USERS,
-    File,
-    files,
+    ServiceFile,
     program_in_unit,
+    service_files,
     settings_file,
-    unit,
+    system_unit,
     user_unit,
 )
 from taskd.install.user_service import enabled_roles
-from taskd.store.cluster_name import refuse_other_cluster
-from taskd.store.obsolete_state import refuse_obsolete_state
+from taskd.store.cluster_name import check_cluster_name
+from taskd.store.obsolete_state import check_state_format
 from taskd.transport.keyring import Keys, load_keys
 from taskd.util.system import paths
 
@@ -56,15 +56,15 @@ GROUPS = ("taskd", "taskd-admin")  # The installing user is added to these.
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"
 _TEMPLATE = f"{_UNITS}/taskd@.service"
-_KEY_OF_ROOT = f"etc/taskd/{paths.KEY_NAME}"
-_TASKS = ("taskd-tasks.socket", "taskd-tasks.service", "taskd.slice")
-_SETTINGS_OF_THE_CLUSTER = ("node.cluster", "node.name", "network.listen", "network.join")
+_ROOT_IMPORTED_KEY = f"etc/taskd/{paths.KEY_NAME}"
+_TASK_UNITS = ("taskd-tasks.socket", "taskd-tasks.service", "taskd.slice")
+_CLUSTER_SETTINGS = ("node.cluster", "node.name", "network.listen", "network.join")
 
 
 class SystemService:
     """The system service on one machine or in a disk image. `sudo_user` is the user who ran sudo, if any."""
 
-    def __init__(self, steps: Steps, sudo_user: pwd.struct_passwd | None = None) -> None:
+    def __init__(self, steps: InstallSteps, sudo_user: pwd.struct_passwd | None = None) -> None:
         self._steps = steps
         self._sudo_user = sudo_user
         self.programs = SYSTEM_PROGRAMS
@@ -74,13 +74,13 @@ class SystemService:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
         self.daemons.check_unmasked(self._steps, request.roles)
-        refuse_obsolete_state(self._steps.root / DAEMON_STATE)
-        user_places = self._cluster_to_take_over(request)
-        keys = self._checked_keys(request, user_places)
+        check_state_format(self._steps.root / DAEMON_STATE)
+        user_directories = self._cluster_to_take_over(request)
+        keys = self._select_keys(request, user_directories)
         if request.is_now and "scheduler" in request.roles:
             check_scheduler_key(self.key_path(), keys, is_system=True)
         user_roles = self._roles_of_user_service()
-        if user_roles and user_places is None:
+        if user_roles and user_directories is None:
             raise ConfigError(
                 "your own service cannot be taken over: root does not find its key in ~/.config/taskd, or the system "
                 "service exists too. To continue without its tasks, first run without sudo: "
@@ -90,13 +90,13 @@ class SystemService:
             raise ConfigError(
                 f"your own service has the role {missing[0]}, and would be stopped: use --role scheduler,worker"
             )
-        if user_places is not None:
-            refuse_obsolete_state(Path(user_places.state))
-            takeover.check_idle(user_places)
-            old, new = (Path(places.state, "scheduler") for places in (user_places, paths.SYSTEM))
+        if user_directories is not None:
+            check_state_format(Path(user_directories.state))
+            takeover.check_idle(user_directories)
+            old, new = (Path(directories.state, "scheduler") for directories in (user_directories, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):
                 raise ConfigError(f"both {old} and {new} have tasks: move away the one that you do not want")
-        self._check_cluster_name(request, user_places)
+        self._check_cluster_name(request, user_directories)
 
     def install(self, request: InstallRequest) -> None:
         """Write the units, settings and key, and enable the roles at boot. With `is_now`, also start them.
@@ -106,33 +106,33 @@ class SystemService:
         self.check(request)
         steps = self._steps
         os.umask(0o022)  # sudo preserves the user's stricter umask, but the service must be able to read these files.
-        user_places = self._cluster_to_take_over(request)
-        keys = self._checked_keys(request, user_places)
-        is_key_of_root = request.keys is None and user_places is None and keys is not None
+        user_directories = self._cluster_to_take_over(request)
+        keys = self._select_keys(request, user_directories)
+        is_root_imported_key = request.keys is None and user_directories is None and keys is not None
 
         self._disable_user_service()
-        if user_places is not None:
-            takeover.stop_daemons(steps, user_places)
+        if user_directories is not None:
+            takeover.stop_daemons(steps, user_directories)
 
         has_new_units = self._write_units(request.program)
         self._write_default_settings()
         self._create_users_and_directories()
-        if user_places is not None:
-            self._take_over(user_places, request.roles)
+        if user_directories is not None:
+            self._take_over(user_directories, request.roles)
 
         has_changed = change_settings(steps, CONFIG, {**self._missing_settings(), **request.settings}) or has_new_units
         if keys is not None:
             steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self.key_path()}")
-            has_changed |= not steps.is_dry and store_key(self.key_path(), keys)
-            if is_key_of_root:
-                steps.remove(_KEY_OF_ROOT)
+            has_changed |= not steps.is_dry_run and store_key(self.key_path(), keys)
+            if is_root_imported_key:
+                steps.remove(_ROOT_IMPORTED_KEY)
         if self._sudo_user is not None:
             for group in GROUPS:
                 steps.run("gpasswd", "--add", self._sudo_user.pw_name, group)
         link_command(steps, self.programs, SYSTEM_COMMAND, executable_of(request.program))
 
         unit_links = self._enable_roles(request, has_new_units=has_new_units)
-        if user_places is not None and self._sudo_user is not None and not steps.is_image:
+        if user_directories is not None and self._sudo_user is not None and not steps.is_image:
             takeover.delete_key(steps, self._sudo_user, self.key_path())
         if request.is_now and not steps.is_image:
             self._start_daemons(request, unit_links, has_new_units=has_new_units, has_changed=has_changed)
@@ -156,9 +156,10 @@ class SystemService:
         if not steps.is_image:
             steps.run("systemctl", "daemon-reload")
         if has_new_units and self._is_package_installed() and (enabled := self.enabled_roles()):
-            steps.run("systemctl", *root, "reenable", "--quiet", *map(unit, enabled))  # The template may have moved.
+            # The template may have moved.
+            steps.run("systemctl", *root, "reenable", "--quiet", *map(system_unit, enabled))
         links = list((steps.root / _UNITS).glob("*.wants/taskd@*.service")) if self._is_package_installed() else []
-        units = [unit(role) for role in request.roles]
+        units = [system_unit(role) for role in request.roles]
         steps.run("systemctl", *root, "enable", "--quiet", *units)
         return links
 
@@ -167,21 +168,23 @@ class SystemService:
     ) -> None:
         """Start the daemons, and restart those that run with outdated units, settings, key or program."""
         steps = self._steps
-        read_at_start = [
+        startup_files = [
             steps.root / _TEMPLATE,
             *links,
             steps.root / CONFIG,
             self.key_path(),
-            file_of_program(request.program),
+            upgrade_marker_file(request.program),
         ]
         if has_new_units:
             steps.run("systemctl", "try-restart", "--no-block", "taskd-forward@*.service")
-        self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
+        self.daemons.start(steps, request.roles, startup_files, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
         """Remove what the install replaced. Call this last, because this process may run from an old installation."""
-        remove_unused_copies(self._steps, self.programs, request.program[0])
-        if self._sudo_user is not None and os.path.isfile(takeover.user_template(takeover.places_of(self._sudo_user))):
+        remove_unused_installations(self._steps, self.programs, request.program[0])
+        if self._sudo_user is not None and os.path.isfile(
+            takeover.user_template(takeover.default_directories(self._sudo_user))
+        ):
             self._run_as_user(*request.program, "uninstall", "--role", ",".join(ROLES))
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
@@ -192,27 +195,28 @@ class SystemService:
         in_use = [other for other in other_roles if other in self.enabled_roles() or self._is_active(other)]
         if in_use and is_purge:
             raise ConfigError(
-                f"{unit(in_use[0])} is also installed or running, and uses the same settings and key: remove it first, "
+                f"{system_unit(in_use[0])} is also installed or running, and uses the same settings and key: "
+                "remove it first, "
                 f"with `taskd uninstall --role {in_use[0]}`"
             )
         roles_with_state = [other for other in other_roles if (steps.root / DAEMON_STATE / other).exists()]
         has_units = (steps.root / _TEMPLATE).exists()
         if has_units or self._is_package_installed():
-            self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
+            self._disable(*(system_unit(role) for role in STOP_ORDER if role in roles))
         else:
             steps.report("keep", "nothing: the service is not installed")
         if in_use:
-            steps.report("keep", f"the units, which {unit(in_use[0])} needs")
+            steps.report("keep", f"the units, which {system_unit(in_use[0])} needs")
             return
         if has_units or self._is_package_installed():
             forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
-            self._disable(*_TASKS, "taskd_daemons.slice", *(path.name for path in forwards))
+            self._disable(*_TASK_UNITS, "taskd_daemons.slice", *(path.name for path in forwards))
         self._remove_unit_files()
         if is_purge:
             self._purge(roles, roles_with_state)
         else:
             steps.report("keep", f"/{CONFIG} and /{DAEMON_STATE}; --purge removes them")
-        remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
+        remove_installations(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
 
     def _purge(self, roles: Sequence[str], other_roles_with_state: Sequence[str]) -> None:
         """Remove the state of these roles. Shared files are removed too, unless another role still has state."""
@@ -230,7 +234,7 @@ class SystemService:
     def _remove_unit_files(self) -> None:
         """Remove the units and the files that were installed with them, except one that belongs to the package."""
         has_removed = False
-        for file in files(["/usr/bin/taskd"], is_package=False):
+        for file in service_files(["/usr/bin/taskd"], is_package=False):
             if file.path == NEEDRESTART and self._is_package_installed():
                 continue
             if self._steps.remove(file.path):
@@ -248,34 +252,34 @@ class SystemService:
 
     def key_path(self) -> Path:
         """Return the path from which the service reads, or will read, the cluster key. Raises ConfigError."""
-        is_usual = not (self._steps.root / CONFIG).exists() or self._missing_settings()
-        path = Path("/", KEY) if is_usual else settings.key_path(self.config())
+        is_default = not (self._steps.root / CONFIG).exists() or self._missing_settings()
+        path = Path("/", KEY) if is_default else settings.key_path(self.config())
         return self._steps.root / path.relative_to("/")
 
     def _check_permitted(self) -> None:
-        if os.geteuid() != 0 and not self._steps.is_dry:
+        if os.geteuid() != 0 and not self._steps.is_dry_run:
             raise ConfigError("installing the system service requires root; --dry-run shows what would be done")
         self._steps.check_systemd()
 
     # -- Taking over the sudo user's cluster ---------------------------------------------------------------------------
 
-    def _cluster_to_take_over(self, request: InstallRequest) -> paths.Places | None:
+    def _cluster_to_take_over(self, request: InstallRequest) -> paths.BaseDirectories | None:
         """Return the sudo user's directories, if that user has a key and the service has never run."""
         if self._sudo_user is None or self.enabled_roles():
             return None
-        places = takeover.places_of(self._sudo_user)
-        if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may be unable to read it.
+        directories = takeover.default_directories(self._sudo_user)
+        if not os.access(Path(directories.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may be unable to read it.
             return None
-        places = places._replace(state=str(takeover.state_with_tasks(places, self._sudo_user.pw_uid)))
-        if os.path.exists(Path(places.state, "scheduler")) and "scheduler" not in request.roles:
-            raise ConfigError(f"{places.state} has the tasks of a scheduler: use --role scheduler,worker")
-        return places
+        directories = directories._replace(state=str(takeover.state_with_tasks(directories, self._sudo_user.pw_uid)))
+        if os.path.exists(Path(directories.state, "scheduler")) and "scheduler" not in request.roles:
+            raise ConfigError(f"{directories.state} has the tasks of a scheduler: use --role scheduler,worker")
+        return directories
 
     def _roles_of_user_service(self) -> list[str]:
         """Return the enabled roles of the sudo user's service. Empty if root cannot read them."""
         if self._sudo_user is None:
             return []
-        xdg_config = Path(takeover.places_of(self._sudo_user).config).parent
+        xdg_config = Path(takeover.default_directories(self._sudo_user).config).parent
         return enabled_roles(xdg_config) if os.access(xdg_config / "systemd/user", os.R_OK) else []
 
     def _run_as_user(self, *command: str) -> None:
@@ -285,49 +289,49 @@ class SystemService:
         variables = (f"HOME={user.pw_dir}", f"XDG_RUNTIME_DIR=/run/user/{user.pw_uid}", f"PATH={os.defpath}")
         self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
-    def _checked_keys(self, request: InstallRequest, user_places: paths.Places | None) -> Keys | None:
+    def _select_keys(self, request: InstallRequest, user_directories: paths.BaseDirectories | None) -> Keys | None:
         """Choose the key to store: from the request, else from the user, else one that root imported, else None.
 
         Raises ConfigError if this machine belongs to another cluster.
         """
         keys = request.keys
-        if user_places is not None:
-            own = Path(user_places.config, paths.KEY_NAME)
+        if user_directories is not None:
+            user_key_path = Path(user_directories.config, paths.KEY_NAME)
             if keys is not None:
-                check_same_cluster(own, keys)
-            keys = keys or load_keys(own)
+                check_same_cluster(user_key_path, keys)
+            keys = keys or load_keys(user_key_path)
         if keys is not None:
             check_same_cluster(self.key_path(), keys)
-        elif (imported := self._key_of_root()) is not None:
+        elif (imported := self._root_imported_key_path()) is not None:
             keys = load_keys(imported)
         return keys
 
-    def _key_of_root(self) -> Path | None:
+    def _root_imported_key_path(self) -> Path | None:
         """Return the key file that `sudo taskd key import` wrote into /etc/taskd before the service was installed.
 
         None if there is no such file, or if the service already has a key.
         """
-        path = self._steps.root / _KEY_OF_ROOT
+        path = self._steps.root / _ROOT_IMPORTED_KEY
         if not os.access(path, os.R_OK) or os.path.exists(self.key_path()):
             return None
         return path
 
-    def _take_over(self, user_places: paths.Places, roles: Sequence[str]) -> None:
+    def _take_over(self, user_directories: paths.BaseDirectories, roles: Sequence[str]) -> None:
         """Move the user's tasks and worker ID to the service, and copy the settings that identify the cluster.
 
         Tokens, secrets and other settings are only reported, for the user to migrate.
         """
         steps = self._steps
-        owner = None if steps.is_dry else pwd.getpwnam("taskd")
+        owner = None if steps.is_dry_run else pwd.getpwnam("taskd")
         if "scheduler" in roles:
-            takeover.move_scheduler(steps, Path(user_places.state), Path(paths.SYSTEM.state), owner)
+            takeover.move_scheduler(steps, Path(user_directories.state), Path(paths.SYSTEM.state), owner)
         if "worker" in roles:
             users = (self._sudo_user, owner) if self._sudo_user is not None and owner is not None else None
-            takeover.move_worker_identity(steps, Path(user_places.state), Path(paths.SYSTEM.state), users)
+            takeover.move_worker_identity(steps, Path(user_directories.state), Path(paths.SYSTEM.state), users)
         for name in (settings.TOKENS_NAME, "secrets"):
-            if Path(user_places.config, name).exists():
-                steps.report("skip", f"{user_places.config}/{name}: create these again for the service")
-        path = Path(user_places.config, paths.CONFIG_NAME)
+            if Path(user_directories.config, name).exists():
+                steps.report("skip", f"{user_directories.config}/{name}: create these again for the service")
+        path = Path(user_directories.config, paths.CONFIG_NAME)
         if path.exists():
             self._copy_cluster_settings(path)
 
@@ -335,30 +339,30 @@ class SystemService:
         """Copy the settings that identify the cluster from a user's file, and report the other settings in it."""
         steps = self._steps
         user_settings = settings.load(path, {})
-        changed_keys = {key for keys in settings.changes(settings.Config(), user_settings) for key in keys}
-        values = {key: settings.value_of(user_settings, key) for key in _SETTINGS_OF_THE_CLUSTER if key in changed_keys}
+        changed_keys = {key for keys in settings.changed_keys(settings.Config(), user_settings) for key in keys}
+        values = {key: settings.value_of(user_settings, key) for key in _CLUSTER_SETTINGS if key in changed_keys}
         change_settings(steps, CONFIG, values)
         if others := changed_keys - values.keys():
             steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
 
-    def _check_cluster_name(self, request: InstallRequest, user_places: paths.Places | None) -> None:
+    def _check_cluster_name(self, request: InstallRequest, user_directories: paths.BaseDirectories | None) -> None:
         """Raise ConfigError if the stored state belongs to a different cluster name than the service will use.
 
         That name comes from the request, else from the settings that are taken over, else from the service's settings.
         """
-        usual = settings.Config().node
-        node = self.config().node if (self._steps.root / CONFIG).exists() else usual
+        defaults = settings.Config().node
+        node = self.config().node if (self._steps.root / CONFIG).exists() else defaults
         cluster = node.cluster
-        if user_places is not None and (config := Path(user_places.config, paths.CONFIG_NAME)).exists():
+        if user_directories is not None and (config := Path(user_directories.config, paths.CONFIG_NAME)).exists():
             taken_over = settings.load(config, {}).node.cluster
-            if taken_over != usual.cluster:
+            if taken_over != defaults.cluster:
                 cluster = taken_over
         cluster = str(request.settings.get("node.cluster", cluster))
-        refuse_other_cluster(self._steps.root / (node.state_dir.lstrip("/") or DAEMON_STATE), cluster)
-        if user_places is not None:
-            refuse_other_cluster(Path(user_places.state), cluster)
+        check_cluster_name(self._steps.root / (node.state_dir.lstrip("/") or DAEMON_STATE), cluster)
+        if user_directories is not None:
+            check_cluster_name(Path(user_directories.state), cluster)
 
     def _missing_settings(self) -> dict[str, str]:
         """Return the `node.key_file` setting if a hand-written settings file needs it, else an empty dict.
@@ -376,28 +380,28 @@ class SystemService:
     def _write_units(self, program: Sequence[str]) -> bool:
         """Write the service's files, unless the Debian package provides them. Returns whether any changed."""
         steps = self._steps
-        wanted = files(program, is_package=False)
+        unit_files = service_files(program, is_package=False)
         if self._is_package_installed() and list(program) == [PROGRAM]:
-            return self._use_units_of_package([file for file in wanted if file.path != NEEDRESTART])
+            return self._use_package_units([file for file in unit_files if file.path != NEEDRESTART])
         if self._is_package_installed():
             steps.report("skip", f"the Debian package. To run the service from it, run this command with {PROGRAM}")
-        written = [steps.write(file.path, file.text) for file in wanted]
+        written = [steps.write(file.path, file.text) for file in unit_files]
         return any(written)
 
-    def _use_units_of_package(self, own: list[File]) -> bool:
+    def _use_package_units(self, local_files: list[ServiceFile]) -> bool:
         """Remove the files in /etc that another taskd installation left, which override the Debian package's.
 
         Returns whether there was such an installation.
         """
         steps = self._steps
-        is_hidden = program_in_unit(steps.read(_TEMPLATE) or "") not in ([], [PROGRAM])
+        is_overridden = program_in_unit(steps.read(_TEMPLATE) or "") not in ([], [PROGRAM])
         # Remove the template last, so that an interrupted command can be rerun.
-        for file in sorted(own, key=lambda file: file.path == _TEMPLATE):
-            if is_hidden:
+        for file in sorted(local_files, key=lambda file: file.path == _TEMPLATE):
+            if is_overridden:
                 steps.remove(file.path)
             else:
                 steps.report("keep", f"/{file.path}: it belongs to the system's package")
-        return is_hidden
+        return is_overridden
 
     def _write_default_settings(self) -> None:
         if (self._steps.root / CONFIG).exists():

@@ -15,7 +15,7 @@ from pathlib import Path
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
-from taskd.install.steps import StepFailed, Steps
+from taskd.install.steps import InstallSteps, StepFailed
 from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
 from taskd.transport.keyring import load_keys
 from taskd.util.system import linux, paths
@@ -24,49 +24,49 @@ from taskd.util.system.private_files import read_private, save_private
 STOP_TIMEOUT_S = 60.0
 
 
-def places_of(user: pwd.struct_passwd) -> paths.Places:
+def default_directories(user: pwd.struct_passwd) -> paths.BaseDirectories:
     """Return another user's default directories."""
-    return paths.places({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
+    return paths.base_directories({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
 
 
-def has_other_machines(places: paths.Places) -> bool:
+def has_other_machines(directories: paths.BaseDirectories) -> bool:
     """Whether other machines share this home directory, judging by other hosts' units or state directories."""
-    own_state = Path(places.state)
-    units = Path(places.config).parent.glob("systemd/user/taskd-*@.service")
+    local_state = Path(directories.state)
+    units = Path(directories.config).parent.glob("systemd/user/taskd-*@.service")
     if any(unit.name != user_unit(paths.host_name(), "") for unit in units):
         return True
-    states = [path for path in own_state.parent.glob("*") if path.is_dir()]
-    return any(state != own_state for state in states)
+    states = [path for path in local_state.parent.glob("*") if path.is_dir()]
+    return any(state != local_state for state in states)
 
 
-def user_template(places: paths.Places) -> Path:
+def user_template(directories: paths.BaseDirectories) -> Path:
     """Return the path of the template unit for a user's service on this machine."""
-    return Path(places.config).parent / "systemd/user" / user_unit(paths.host_name(), "")
+    return Path(directories.config).parent / "systemd/user" / user_unit(paths.host_name(), "")
 
 
-def state_with_tasks(places: paths.Places, uid: int) -> Path:
+def state_with_tasks(directories: paths.BaseDirectories, uid: int) -> Path:
     """Find the state directory that holds a user's tasks.
 
     Try the one in the user's unit, then the one in /var/tmp left by a service with a shared home. Either counts only if
     the user owns it. Fall back to the default directory.
     """
     candidates = []
-    if unit_text := _text_of(user_template(places)):
-        candidates.append(Path(state_in_user_unit(unit_text) or places.state))
+    if unit_text := _read_text_or_empty(user_template(directories)):
+        candidates.append(Path(state_in_user_unit(unit_text) or directories.state))
     candidates.append(Path(f"/var/tmp/taskd-{uid}/state"))  # noqa: S108  # Its owner is checked.
     for state in candidates:
         if os.path.isdir(state) and state.lstat().st_uid == state.parent.lstat().st_uid == uid:
             return state
-    return Path(places.state)
+    return Path(directories.state)
 
 
-def _text_of(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     return path.read_text(errors="replace") if os.path.isfile(path) and os.access(path, os.R_OK) else ""
 
 
-def check_idle(places: paths.Places) -> None:
+def check_idle(directories: paths.BaseDirectories) -> None:
     """Raise Conflict if the daemons that use this state directory are running tasks."""
-    if _daemon_pids(places) and (running := _running_tasks(places)):
+    if _daemon_pids(directories) and (running := _count_running_tasks(directories)):
         raise Conflict(
             f"your current daemon is running tasks on this machine: {running}. Try again when they have finished, "
             "or stop "
@@ -74,20 +74,20 @@ def check_idle(places: paths.Places) -> None:
         )
 
 
-def _daemon_pids(places: paths.Places) -> set[int]:
-    return {pid for role in ROLES if (pid := _lock_holder(Path(places.state, role, "lock"))) is not None}
+def _daemon_pids(directories: paths.BaseDirectories) -> set[int]:
+    return {pid for role in ROLES if (pid := _lock_holder(Path(directories.state, role, "lock"))) is not None}
 
 
-def stop_daemons(steps: Steps, places: paths.Places) -> None:
+def stop_daemons(steps: InstallSteps, directories: paths.BaseDirectories) -> None:
     """Stop the daemons that use this state directory. Raises Conflict if they are running tasks, StepFailed."""
-    check_idle(places)
-    for pid in _daemon_pids(places):
+    check_idle(directories)
+    for pid in _daemon_pids(directories):
         steps.report("stop", f"the manually started daemon (process {pid})")
-        if not steps.is_dry:
-            _stop(pid)
+        if not steps.is_dry_run:
+            _stop_daemon(pid)
 
 
-def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
+def move_scheduler(steps: InstallSteps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
     """Move the tasks to a state directory that has none. The old directory is kept under another name.
 
     Raises StepFailed.
@@ -100,7 +100,7 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
         steps.report("skip", f"the tasks in {old}, because {new} has others")
         return
     steps.report("move", f"the tasks in {old} to {new}")
-    if steps.is_dry:
+    if steps.is_dry_run:
         return
     partial = target / "scheduler.partial"
     try:
@@ -117,7 +117,7 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
 
 
 def move_worker_identity(
-    steps: Steps, source: Path, target: Path, users: tuple[pwd.struct_passwd, pwd.struct_passwd] | None = None
+    steps: InstallSteps, source: Path, target: Path, users: tuple[pwd.struct_passwd, pwd.struct_passwd] | None = None
 ) -> None:
     """Move a worker's node ID to another state directory, so that the cluster does not see the old worker as lost.
 
@@ -129,7 +129,7 @@ def move_worker_identity(
     if not os.path.isfile(old) or os.path.lexists(new):
         return
     steps.report("move", f"the worker's node ID in {old} to {new}")
-    if steps.is_dry:
+    if steps.is_dry_run:
         return
     old_user, new_user = users or (None, None)
     try:
@@ -143,24 +143,25 @@ def move_worker_identity(
         raise StepFailed(f"{old} cannot be moved: {error}") from None
 
 
-def delete_key(steps: Steps, user: pwd.struct_passwd, copy: Path) -> None:
+def delete_key(steps: InstallSteps, user: pwd.struct_passwd, service_key_path: Path) -> None:
     """Delete the user's key, which the service now has at `service_key_path`.
 
     Otherwise any program or task running as that user could act as a node. Raises StepFailed, ConfigError.
     """
-    places = places_of(user)
-    own = Path(places.config, paths.KEY_NAME)
-    if has_other_machines(places):
-        steps.report("skip", f"{own}: delete it when no other machine with this home directory needs it")
-    elif steps.is_dry:
-        steps.report("remove", str(own))
-    elif _key_text(own) == _key_text(copy):  # The service may have received only the same cluster's worker key.
-        steps.report("remove", str(own))
+    directories = default_directories(user)
+    user_key_path = Path(directories.config, paths.KEY_NAME)
+    if has_other_machines(directories):
+        steps.report("skip", f"{user_key_path}: delete it when no other machine with this home directory needs it")
+    elif steps.is_dry_run:
+        steps.report("remove", str(user_key_path))
+    # The service may have received only the same cluster's worker key.
+    elif _key_text(user_key_path) == _key_text(service_key_path):
+        steps.report("remove", str(user_key_path))
         try:
             with _acting_as(user):
-                own.unlink(missing_ok=True)
+                user_key_path.unlink(missing_ok=True)
         except OSError as error:
-            raise StepFailed(f"{own} cannot be deleted: {error}") from None
+            raise StepFailed(f"{user_key_path} cannot be deleted: {error}") from None
 
 
 def _key_text(path: Path) -> str:
@@ -197,10 +198,10 @@ def _lock_holder(lock: Path) -> int | None:
     return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in descriptors) else None
 
 
-def _running_tasks(places: paths.Places) -> int:
+def _count_running_tasks(directories: paths.BaseDirectories) -> int:
     """Count the tasks that the daemons of these directories are running. An unresponsive daemon counts as 0."""
     running = {}
-    for directory in (places.runtime, f"{places.state}/run"):
+    for directory in (directories.runtime, f"{directories.state}/run"):
         for socket in filter(os.path.exists, (f"{directory}/{name}" for name in paths.SOCKET_NAMES)):
             transport = Transport(socket)
             try:
@@ -213,7 +214,7 @@ def _running_tasks(places: paths.Places) -> int:
     return sum(running.values())
 
 
-def _stop(pid: int) -> None:
+def _stop_daemon(pid: int) -> None:
     """Send SIGTERM to a daemon, and wait for it to exit. Raises StepFailed after STOP_TIMEOUT_S."""
     try:
         process = linux.pidfd_open(pid)

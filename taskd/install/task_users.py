@@ -12,10 +12,10 @@ from taskd.errors import Conflict, Forbidden, NotFound
 from taskd.util.system.user_pool import DIRECTORY, NAMES, Leases
 
 # World-writable directories. The service's private /tmp is under these.
-TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
+TEMPORARY_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
 IPC_OPTIONS = {"shm": "--shmem-id", "sem": "--semaphore-id", "msg": "--queue-id"}  # of ipcrm, by table in /proc/sysvipc
-CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see worker/supervisor/cache.py
-TASKS = f"{os.path.dirname(DIRECTORY)}/tasks"  # see worker/supervisor/private_directories.py
+CACHE_DIRECTORY = f"{os.path.dirname(DIRECTORY)}/cache"  # see worker/supervisor/cache.py
+TASKS_DIRECTORY = f"{os.path.dirname(DIRECTORY)}/tasks"  # see worker/supervisor/scratch_directories.py
 
 
 def free_user(name: str) -> None:
@@ -31,21 +31,21 @@ def free_user(name: str) -> None:
     uid = pwd.getpwnam(name).pw_uid
     if count := len(_processes_of(uid)):
         raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait a minute")
-    leases.end(name)
+    leases.revoke(name)
     while pids := _processes_of(uid):  # A task started in the meantime.
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     # These programs follow only the symlinks that we pass, and handle any depth.
-    places = filter(os.path.isdir, (*TEMPORARY, CACHE))
-    subprocess.run(["find", "-H", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
+    directories = filter(os.path.isdir, (*TEMPORARY_DIRECTORIES, CACHE_DIRECTORY))
+    subprocess.run(["find", "-H", *directories, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
     if objects := _ipc_objects_of(uid):
         subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
     remove = ["rm", "-rf", "--one-file-system"]
     remove_kept_directories = [
         "find",
         "-H",
-        TASKS,
+        TASKS_DIRECTORY,
         "-ignore_readdir_race",
         "-maxdepth",
         "1",
@@ -56,8 +56,8 @@ def free_user(name: str) -> None:
         "{}",
         "+",
     ]
-    if os.path.isdir(TASKS) and subprocess.run(remove_kept_directories, check=False).returncode:
-        raise Conflict(f"{name} stays out of use, because its directories in {TASKS} cannot be removed")
+    if os.path.isdir(TASKS_DIRECTORY) and subprocess.run(remove_kept_directories, check=False).returncode:
+        raise Conflict(f"{name} stays out of use, because its directories in {TASKS_DIRECTORY} cannot be removed")
     if subprocess.run([*remove, leases.directory_of(name)], check=False).returncode:
         raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")
 
@@ -75,11 +75,11 @@ def _ipc_objects_of(uid: int) -> list[str]:
 
 def _processes_of(uid: int) -> list[int]:
     """Return a user's PIDs, excluding zombies."""
-    found = []
+    pids = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:
             status = file.read()
             is_zombie = b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
             if b"\nUid:\t%d\t" % uid in status and not is_zombie:
-                found.append(int(pid))
-    return found
+                pids.append(int(pid))
+    return pids

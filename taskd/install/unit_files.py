@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 from msgspec import Struct
 
 from taskd.errors import ConfigError
-from taskd.install.program_copies import SYSTEM_PROGRAMS
+from taskd.install.installations import SYSTEM_PROGRAMS
 from taskd.util.system import subprograms
 
 ROLES = ("scheduler", "worker")
@@ -36,17 +36,17 @@ SETTINGS = {
 }
 
 # Paths that a unit cannot see: these units hide home directories and have a private /tmp.
-_HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 # listed so that they are rejected
+_HIDDEN_PATHS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 # listed so that they are rejected
 
 
-class File(Struct, frozen=True):
+class ServiceFile(Struct, frozen=True):
     """One of the service's files: its path relative to the machine's root, and its content."""
 
     path: str
     text: str
 
 
-def files(program: Sequence[str], is_package: bool) -> list[File]:
+def service_files(program: Sequence[str], is_package: bool) -> list[ServiceFile]:
     """Return all of the service's files except the settings.
 
     `program` is the command that starts taskd. `is_package` selects the directories for packages instead of those for
@@ -54,30 +54,30 @@ def files(program: Sequence[str], is_package: bool) -> list[File]:
     """
     base = "usr/lib" if is_package else "etc"
     source = resources.files("taskd") / "systemd"
-    found = [
-        File(f"{base}/sysusers.d/taskd.conf", (source / "sysusers.conf").read_text()),
-        File(f"{base}/tmpfiles.d/taskd.conf", (source / "tmpfiles.conf").read_text()),  # noqa: S108
-        File(NEEDRESTART, (source / "needrestart.conf").read_text()),
+    result = [
+        ServiceFile(f"{base}/sysusers.d/taskd.conf", (source / "sysusers.conf").read_text()),
+        ServiceFile(f"{base}/tmpfiles.d/taskd.conf", (source / "tmpfiles.conf").read_text()),  # noqa: S108
+        ServiceFile(NEEDRESTART, (source / "needrestart.conf").read_text()),
     ]
-    command = " ".join(map(_quoted, _isolated(program)))
-    for name, text in _units(source):
-        found.append(File(f"{base}/systemd/system/{name}", text.replace(PROGRAM, command)))
-    return found
+    command = " ".join(map(_systemd_quote, _isolated_command(program)))
+    for name, text in _read_units(source):
+        result.append(ServiceFile(f"{base}/systemd/system/{name}", text.replace(PROGRAM, command)))
+    return result
 
 
-def settings_file() -> File:
+def settings_file() -> ServiceFile:
     """Return a service's settings file: all settings commented out, except those that differ for a service."""
     lines = (resources.files("taskd") / "systemd" / "taskd.toml").read_text().splitlines()
-    wanted = dict(SETTINGS)
-    for number, line in enumerate(lines):
+    pending = dict(SETTINGS)
+    for index, line in enumerate(lines):
         name = line.removeprefix("#").partition(" = ")[0]
-        if line.startswith("#") and name in wanted:
-            lines[number] = f"{name} = {wanted.pop(name)}"
-    assert not wanted, wanted
-    return File(CONFIG, "\n".join(lines) + "\n")
+        if line.startswith("#") and name in pending:
+            lines[index] = f"{name} = {pending.pop(name)}"
+    assert not pending, pending
+    return ServiceFile(CONFIG, "\n".join(lines) + "\n")
 
 
-def unit(role: str) -> str:
+def system_unit(role: str) -> str:
     """Return the system unit name for a role."""
     return f"taskd@{role}.service"
 
@@ -90,33 +90,34 @@ def user_unit(host: str, role: str) -> str:
 def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Path) -> str:
     """Render the template unit for a user service."""
     text = (resources.files("taskd") / "systemd" / "user" / "taskd@.service").read_text()
-    text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _quoted(f"STATE_DIRECTORY={state}"))
-    text = text.replace("OWN_DIRECTORY", _quoted(str(directory)))
-    return text.replace(PROGRAM, " ".join(map(_quoted, program)))
+    text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _systemd_quote(f"STATE_DIRECTORY={state}"))
+    text = text.replace("OWN_DIRECTORY", _systemd_quote(str(directory)))
+    return text.replace(PROGRAM, " ".join(map(_systemd_quote, program)))
 
 
 def state_in_user_unit(text: str) -> str:
     """Return the state directory that `user_unit_text` wrote into a template; empty if there is none."""
-    found = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
+    match = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
     # The substitution undoes the escapes of `_quoted`.
-    return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1]) if found else ""
+    return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", match[1]) if match else ""
 
 
 def program_in_unit(text: str) -> list[str]:
     """Return the command that starts taskd in the daemons' template unit; empty if it cannot be parsed."""
-    found = re.search(r"^ExecStart=(.*) start --role", text, re.MULTILINE)
+    match = re.search(r"^ExecStart=(.*) start --role", text, re.MULTILINE)
     try:
-        return shlex.split(found[1].replace("%%", "%").replace("$$", "$")) if found else []
+        return shlex.split(match[1].replace("%%", "%").replace("$$", "$")) if match else []
     except ValueError:
         return []
 
 
-def check_reachable(words: Sequence[str]) -> None:
+def check_reachable(arguments: Sequence[str]) -> None:
     """Raise ConfigError if the units could not start this program."""
-    for word in words:
-        if word.startswith("/") and any(PurePosixPath(word).is_relative_to(hidden) for hidden in _HIDDEN):
+    for argument in arguments:
+        if argument.startswith("/") and any(PurePosixPath(argument).is_relative_to(hidden) for hidden in _HIDDEN_PATHS):
             raise ConfigError(
-                f"the service cannot reach {word}: it cannot see home directories or temporary files. Install taskd "
+                f"the service cannot reach {argument}: it cannot see home directories or temporary files. "
+                "Install taskd "
                 "elsewhere, such as in a virtual environment in /opt/taskd, or specify another one with --program"
             )
 
@@ -127,29 +128,29 @@ def check_trusted(paths: Iterable[Path]) -> None:
     This matters because part of the service runs as root.
     """
     for path in paths:
-        if (part := untrusted_part(path)) is not None:
+        if (unsafe_path := untrusted_ancestor(path)) is not None:
             raise ConfigError(
-                f"{part} can be changed by users other than root, and a part of the service runs as root: "
+                f"{unsafe_path} can be changed by users other than root, and a part of the service runs as root: "
                 "install taskd as root, such as in a virtual environment in /opt/taskd, or run: "
-                f"sudo chown root {shlex.quote(str(part))} && sudo chmod go-w {shlex.quote(str(part))}"
+                f"sudo chown root {shlex.quote(str(unsafe_path))} && sudo chmod go-w {shlex.quote(str(unsafe_path))}"
             )
 
 
-def untrusted_part(path: Path) -> Path | None:
+def untrusted_ancestor(path: Path) -> Path | None:
     """Return `path` or its nearest ancestor that non-root users can modify, or None if there is none."""
-    for part in (path, *path.parents):
+    for candidate in (path, *path.parents):
         try:
-            status = part.stat()
+            status = candidate.stat()
         except OSError:
             continue
         # The administrator decides which group may write. In a sticky directory only root can replace root's files.
-        is_for_all = status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX
-        if status.st_uid != 0 or is_for_all:
-            return part
+        is_world_writable = status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX
+        if status.st_uid != 0 or is_world_writable:
+            return candidate
     return None
 
 
-def _isolated(program: Sequence[str]) -> Sequence[str]:
+def _isolated_command(program: Sequence[str]) -> Sequence[str]:
     """Return the command for the units: `program`, or its isolated form if it runs from this Python environment.
 
     An administrator may later add an editable package to such an environment. Isolation prevents that code from running
@@ -157,26 +158,26 @@ def _isolated(program: Sequence[str]) -> Sequence[str]:
     """
     path = Path(program[0])
     directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.
-    is_in_own_venv = sys.prefix != sys.base_prefix and Path(sys.executable).parent in directories
-    is_own = is_in_own_venv or program[0] == sys.executable
-    if not is_own or subprograms.is_self_contained() or path.is_relative_to(SYSTEM_PROGRAMS):
+    is_in_running_venv = sys.prefix != sys.base_prefix and Path(sys.executable).parent in directories
+    is_running_program = is_in_running_venv or program[0] == sys.executable
+    if not is_running_program or subprograms.is_self_contained() or path.is_relative_to(SYSTEM_PROGRAMS):
         return program
     return subprograms.isolated_command()
 
 
-def _units(source: Traversable) -> list[tuple[str, str]]:
+def _read_units(source: Traversable) -> list[tuple[str, str]]:
     """Return the relative path and text of each unit file and drop-in in `source`, sorted."""
-    found = []
+    result = []
     for child in source.iterdir():
         if child.is_dir() and child.name.endswith(".d"):
-            found += [(f"{child.name}/{part.name}", part.read_text()) for part in child.iterdir()]
+            result += [(f"{child.name}/{drop_in.name}", drop_in.read_text()) for drop_in in child.iterdir()]
         elif child.name.endswith((".service", ".socket", ".slice", ".path")):
-            found.append((child.name, child.read_text()))
-    return sorted(found)
+            result.append((child.name, child.read_text()))
+    return sorted(result)
 
 
-def _quoted(word: str) -> str:
+def _systemd_quote(argument: str) -> str:
     """Quote one argument for a systemd unit file, escaping specifiers (%) and variables ($)."""
-    escaped = word.replace("\\", "\\\\").replace("%", "%%").replace("$", "$$").replace('"', '\\"')
-    is_plain = word != "" and escaped == word and set(word).isdisjoint(" \t'")
-    return word if is_plain else f'"{escaped}"'
+    escaped = argument.replace("\\", "\\\\").replace("%", "%%").replace("$", "$$").replace('"', '\\"')
+    is_plain = argument != "" and escaped == argument and set(argument).isdisjoint(" \t'")
+    return argument if is_plain else f'"{escaped}"'

@@ -15,16 +15,16 @@ from pathlib import Path
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
-from taskd.install.daemons import ServiceDaemons, file_of_program
+from taskd.install.daemons import ServiceDaemons, upgrade_marker_file
+from taskd.install.installations import link_command, remove_installations, remove_unused_installations, user_command
 from taskd.install.key_file import check_same_cluster, check_scheduler_key, store_key
-from taskd.install.own_program import executable_of
-from taskd.install.program_copies import link_command, remove_copies, remove_unused_copies, user_command
+from taskd.install.program_path import executable_of
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
-from taskd.install.steps import Steps, run_program
+from taskd.install.steps import InstallSteps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
-from taskd.store.cluster_name import refuse_other_cluster
-from taskd.store.obsolete_state import refuse_obsolete_state
+from taskd.store.cluster_name import check_cluster_name
+from taskd.store.obsolete_state import check_state_format
 from taskd.util.system import paths
 
 MANAGER_TIMEOUT_S = 20.0
@@ -34,7 +34,7 @@ ORDER = """[Unit]
 # The files that tasks return at a stop need a leader, which may be on this machine.
 After={scheduler}
 """
-LIMITS = "all tasks run as this user, no other user can submit there, and CPU time is not limited"
+USER_SERVICE_LIMITATIONS = "all tasks run as this user, no other user can submit there, and CPU time is not limited"
 
 
 class UserService:
@@ -46,14 +46,14 @@ class UserService:
         is_home_shared: Whether other machines may share the home directory. If so, the state is in `directory` too.
     """
 
-    def __init__(self, steps: Steps, directory: Path, *, is_home_shared: bool) -> None:
+    def __init__(self, steps: InstallSteps, directory: Path, *, is_home_shared: bool) -> None:
         self._steps = steps
         self._directory = directory
         self._is_home_shared = is_home_shared
-        self._places = paths.places()
-        _use_own_session()
-        self._state = directory / "state" if is_home_shared else Path(self._places.state)
-        self._xdg_config = Path(self._places.config).parent
+        self._default_directories = paths.base_directories()
+        _fix_runtime_directory()
+        self._state = directory / "state" if is_home_shared else Path(self._default_directories.state)
+        self._xdg_config = Path(self._default_directories.config).parent
         self._template = str(self._xdg_config / "systemd/user" / _unit(""))
         self._worker_drop_ins = str(self._xdg_config / "systemd/user" / f"{_unit('worker')}.d")
         self.programs = directory / "programs"
@@ -66,9 +66,9 @@ class UserService:
         """
         self._steps.check_systemd()
         cluster = str(request.settings.get("node.cluster", self.config().node.cluster))
-        for state in (self._state, Path(self._places.state)):
-            refuse_obsolete_state(state)
-            refuse_other_cluster(state, cluster)
+        for state in (self._state, Path(self._default_directories.state)):
+            check_state_format(state)
+            check_cluster_name(state, cluster)
         key_path = self.key_path()
         if request.keys is not None:
             check_same_cluster(key_path, request.keys)
@@ -77,13 +77,13 @@ class UserService:
         self._enable_lingering()
         self.daemons.check_unmasked(self._steps, request.roles)
         if not self._is_running():
-            by_hand = Path(self._places.state)
-            if (by_hand / "scheduler").exists() and "scheduler" not in (
+            manual_state = Path(self._default_directories.state)
+            if (manual_state / "scheduler").exists() and "scheduler" not in (
                 *request.roles,
                 *enabled_roles(self._xdg_config),
             ):
-                raise ConfigError(f"{by_hand} has the tasks of a scheduler: use --role scheduler,worker")
-            takeover.check_idle(self._places)
+                raise ConfigError(f"{manual_state} has the tasks of a scheduler: use --role scheduler,worker")
+            takeover.check_idle(self._default_directories)
 
     def install(self, request: InstallRequest) -> None:
         """Write the unit, settings and key, and enable the roles at boot. With `is_now`, also start them.
@@ -102,24 +102,24 @@ class UserService:
         has_changed |= change_settings(steps, paths.config_file(), request.settings)
         if request.keys is not None:
             steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
-            has_changed |= not steps.is_dry and store_key(key_path, request.keys)
+            has_changed |= not steps.is_dry_run and store_key(key_path, request.keys)
         if not self._is_home_shared:
             link_command(steps, self.programs, user_command(), executable_of(request.program))
         units = [_unit(role) for role in request.roles]
         steps.run("systemctl", "--user", "daemon-reload")
         steps.run("systemctl", "--user", "enable", "--quiet", *units)
         if request.is_now:
-            read_at_start = [
+            startup_files = [
                 Path(self._template),
                 Path(paths.config_file()),
                 key_path,
-                file_of_program(request.program),
+                upgrade_marker_file(request.program),
             ]
-            self.daemons.start(steps, request.roles, read_at_start, has_changed=has_changed)
+            self.daemons.start(steps, request.roles, startup_files, has_changed=has_changed)
 
     def clean_up(self, request: InstallRequest) -> None:
         """Remove what the install replaced."""
-        remove_unused_copies(self._steps, self.programs, request.program[0])
+        remove_unused_installations(self._steps, self.programs, request.program[0])
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key remain unless `is_purge`. Raises StepFailed, ConfigError."""
@@ -141,8 +141,8 @@ class UserService:
         if is_purge:
             self._purge(roles)
         else:
-            steps.report("keep", f"{self._places.config} and {self._state}; --purge removes them")
-        remove_copies(steps, self.programs, user_command())
+            steps.report("keep", f"{self._default_directories.config} and {self._state}; --purge removes them")
+        remove_installations(steps, self.programs, user_command())
 
     def enabled_roles(self) -> list[str]:
         """Return the roles that are enabled at boot."""
@@ -160,14 +160,14 @@ class UserService:
     def _purge(self, roles: Sequence[str]) -> None:
         """Delete the state of these roles, and the settings and secrets unless another role or machine uses them."""
         steps = self._steps
-        takeover.stop_daemons(steps, self._places)
+        takeover.stop_daemons(steps, self._default_directories)
         if "worker" in roles and (self._state / "worker" / paths.TASK_ROOT_LINK_NAME).is_symlink():
             steps.remove(str(self._state.parent.with_name(paths.TASK_ROOT_NAME)))
         for role in roles:
             steps.remove(str(self._state / role))
-        is_shared = self._is_home_shared or takeover.has_other_machines(self._places)
+        is_shared = self._is_home_shared or takeover.has_other_machines(self._default_directories)
         if is_shared or any((self._state / role).exists() for role in ROLES):
-            steps.report("keep", f"{self._places.config}: another machine or role may need the key")
+            steps.report("keep", f"{self._default_directories.config}: another machine or role may need the key")
         else:
             config = settings.load()
             secrets = (settings.key_path(config), settings.tokens_path(config), paths.secrets_directory())
@@ -176,7 +176,7 @@ class UserService:
 
     def _make_directory(self) -> None:
         """Create the service's directory. Raises ConfigError if another user owns it, as can happen in /var/tmp."""
-        if not self._steps.is_dry:
+        if not self._steps.is_dry_run:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self._directory.lstat().st_uid != os.geteuid():
                 raise ConfigError(f"{self._directory} belongs to another user: ask an administrator to remove it")
@@ -187,7 +187,7 @@ class UserService:
         Without lingering, systemd stops the service when the user logs out.
         """
         user = pwd.getpwuid(os.geteuid()).pw_name
-        if self._steps.is_dry:
+        if self._steps.is_dry_run:
             return
         if not Path("/var/lib/systemd/linger", user).exists():
             self._steps.report("run", "loginctl enable-linger")
@@ -197,9 +197,9 @@ class UserService:
                     f"Ask an administrator to run: sudo loginctl enable-linger {user}"
                 )
         deadline = time.monotonic() + MANAGER_TIMEOUT_S
-        while (asked := run_program("systemctl", "--user", "show-environment")).returncode != 0:
+        while (process := run_program("systemctl", "--user", "show-environment")).returncode != 0:
             if time.monotonic() > deadline:
-                raise ConfigError(f"systemd runs no services for {user}: {asked.stderr.strip()}")
+                raise ConfigError(f"systemd runs no services for {user}: {process.stderr.strip()}")
             time.sleep(POLL_S)
 
     def _is_running(self) -> bool:
@@ -207,10 +207,10 @@ class UserService:
 
     def _take_over(self) -> None:
         """Stop the manually started daemons, and move their state if the service keeps it elsewhere."""
-        by_hand = Path(self._places.state)
-        takeover.stop_daemons(self._steps, self._places)
-        takeover.move_scheduler(self._steps, by_hand, self._state)
-        takeover.move_worker_identity(self._steps, by_hand, self._state)
+        manual_state = Path(self._default_directories.state)
+        takeover.stop_daemons(self._steps, self._default_directories)
+        takeover.move_scheduler(self._steps, manual_state, self._state)
+        takeover.move_worker_identity(self._steps, manual_state, self._state)
 
 
 def enabled_roles(xdg_config: Path) -> list[str]:
@@ -218,7 +218,7 @@ def enabled_roles(xdg_config: Path) -> list[str]:
     return [role for role in ROLES if (xdg_config / "systemd/user/default.target.wants" / _unit(role)).is_symlink()]
 
 
-def _use_own_session() -> None:
+def _fix_runtime_directory() -> None:
     """Set XDG_RUNTIME_DIR so that systemctl finds this user's systemd. After `su`, it is missing or stale."""
     directory = os.environ.get("XDG_RUNTIME_DIR", "")
     if not os.path.isdir(directory) or os.stat(directory).st_uid != os.geteuid():

@@ -18,12 +18,12 @@ from taskd.util.formats.limits import (
     DURATION_S_MAX,
     METRIC_NAME_CHARS_MAX,
     METRICS_MAX,
-    MOMENT_MAX,
     RETRIES_MAX,
     SERVICE_CONCURRENCY_MAX,
     SERVICE_TYPES_MAX,
     SERVICES_MAX,
     SIGNAL_MAX,
+    TIMESTAMP_MAX,
     TYPE_PATTERNS_MAX,
 )
 from taskd.util.formats.problem import Problem, one_line
@@ -37,7 +37,7 @@ Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 ArchiveName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 OptionalArchiveName = Annotated[str, Meta(pattern=r"\A([0-9a-f]{64})?\Z")]
-Moment = Annotated[float, Meta(ge=0, le=MOMENT_MAX)]
+Timestamp = Annotated[float, Meta(ge=0, le=TIMESTAMP_MAX)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
 Signature = Annotated[bytes, Meta(max_length=16)]
@@ -70,16 +70,16 @@ GPU_OWNERS_MAX = 8
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 IDLE_S_MAX = 60  # An attempt is stalled once the `idle_s` of its progress reaches this.
-COPY_TEXT_CHARS_MAX = 700
+SNAPSHOT_TEXT_CHARS_MAX = 700
 PACKS_MAX = 40  # Per snapshot.
 # The compressed size of an archive inlined in a report: no more than its file would take on disk.
 COMPRESSED_BYTES_MAX = 4096
 NODE_PROBLEMS_MAX = 20
 METADATA_BYTES_MAX = 256 << 10
-ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed response that may be sent before the caller has read them.
+RESPONSE_WINDOW_BYTES = 4 << 20  # Bytes of a relayed response that may be sent before the caller has read them.
 
 
-class Part(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class MessageValue(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The base class of values nested in messages."""
 
 
@@ -101,7 +101,7 @@ def is_printable(name: str) -> bool:
     return re.match(_PRINTABLE, name) is not None
 
 
-class Term(Part, frozen=True):
+class Term(MessageValue, frozen=True):
     """One leader's term. Terms rank by higher epoch, then lower node ID. `boot` makes the term unique."""
 
     epoch: Epoch
@@ -113,7 +113,7 @@ class Term(Part, frozen=True):
         return (self.epoch, -self.node_id, self.boot)
 
 
-class AttemptKey(Part, frozen=True):
+class AttemptKey(MessageValue, frozen=True):
     """Permanently identifies one attempt of one task. `lsn` counts the commits of its term.
 
     `signature` proves that the leader of this term assigned the attempt (scheduler/signing.py). Only schedulers and the
@@ -151,7 +151,7 @@ class AttemptKey(Part, frozen=True):
         return f"{term.epoch}.{term.node_id}.{term.boot}.{self.lsn}.{self.number}.{self.task_id.hex()}"
 
 
-class CommitId(Part, frozen=True):
+class CommitId(MessageValue, frozen=True):
     """Identifies one leader's commit: number `lsn` of its term. A row carries the commit ID of its last change."""
 
     term: Term
@@ -162,7 +162,7 @@ class CommitId(Part, frozen=True):
         return (self.term.rank(), self.lsn)
 
 
-class TaskRow(Part, frozen=True):
+class TaskRow(MessageValue, frozen=True):
     """A task as stored and replicated. The scalar columns are for listings; `spec` and `record` hold everything."""
 
     id: TaskId
@@ -191,13 +191,13 @@ class TaskRow(Part, frozen=True):
         """The commit of the last change."""
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
-    def at(self, commit_id: CommitId) -> TaskRow:
+    def with_commit_id(self, commit_id: CommitId) -> TaskRow:
         """Return a copy of this row with a different commit ID."""
         term = commit_id.term
         return structs.replace(self, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=commit_id.lsn)
 
 
-class NodeRow(Part, frozen=True):
+class NodeRow(MessageValue, frozen=True):
     """The persistent state of a node, stored as the JSON value of a MetadataRow of kind "node".
 
     A row without roles means that the node was forgotten at `seen_utc`.
@@ -209,7 +209,7 @@ class NodeRow(Part, frozen=True):
     drain_reason: Text | None  # None: not drained
     seen_utc: float
     has_stopped: bool = False  # the node is disconnected because it was shut down deliberately
-    excused_until_utc: Moment = 0.0  # from the node's last offer
+    excused_until_utc: Timestamp = 0.0  # from the node's last offer
     version_vector: tuple[CommitId, ...] = ()  # for a scheduler: it has at least these commits
 
 
@@ -219,7 +219,7 @@ MetadataKind = Literal["queue", "schedule", "node", "mark"]
 MetadataKey = tuple[MetadataKind, str, str]  # kind, owner and name
 
 
-class MetadataRow(Part, frozen=True):
+class MetadataRow(MessageValue, frozen=True):
     """A queue, a schedule, a node, or a watermark (kind "mark").
 
     Of two versions of a watermark, the greater number wins; of any other row, the greater commit ID. In a commit, a row
@@ -257,7 +257,7 @@ class MetadataRow(Part, frozen=True):
             rows[self.key] = self
 
 
-class NodeInfo(Part, frozen=True):
+class NodeInfo(MessageValue, frozen=True):
     """A node's description of itself. `node_id` and `roles` must match its certificate."""
 
     node_id: Unsigned
@@ -268,7 +268,7 @@ class NodeInfo(Part, frozen=True):
     version: PrintableName
 
 
-class HandlerBackoff(Part, frozen=True):
+class HandlerBackoff(MessageValue, frozen=True):
     """A handler's declared retry backoff: see Backoff in core/tasks/spec.py."""
 
     initial_s: Annotated[float, Meta(ge=0, le=1e9)]
@@ -277,7 +277,7 @@ class HandlerBackoff(Part, frozen=True):
     jitter: Annotated[float, Meta(ge=0, le=1)]
 
 
-class HandlerInfo(Part, frozen=True):
+class HandlerInfo(MessageValue, frozen=True):
     """A Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any.
     `retries`, `timeout_s` (0: none), `queue` and `backoff` apply to tasks that do not set their own. `concurrency`
     calls share a slot."""
@@ -293,7 +293,7 @@ class HandlerInfo(Part, frozen=True):
     concurrency: Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)] = 1
 
 
-class ServiceInfo(Part, frozen=True):
+class ServiceInfo(MessageValue, frozen=True):
     """An instance of a service. Its worker accepts calls of `types` only while `state` is "up".
 
     `max_concurrent` (0: no limit) limits in-flight calls across all its types. `timeout_s` (0: none) and `retries`
@@ -310,10 +310,10 @@ class ServiceInfo(Part, frozen=True):
 
 
 # The machine-readable form of `Offer.unavailable_reason`. With "disk", the worker still accepts `taskd exec` tasks.
-ClosedBy = Literal["", "pause", "fault", "disk", "hours", "restart"]
+UnavailableCode = Literal["", "pause", "fault", "disk", "hours", "restart"]
 
 
-class Offer(Part, frozen=True):
+class Offer(MessageValue, frozen=True):
     """What a worker can run. Amounts are in milli-units: 1500 `cpus` is 1.5 CPUs, and memory is in bytes x 1000."""
 
     slots: Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -323,14 +323,14 @@ class Offer(Part, frozen=True):
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=HANDLERS_MAX)] = ()
     # Why the worker is not accepting tasks, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.
-    closed: Text = ""
-    withheld_gpus: Unsigned = 0  # GPUs that no task can use now, and that are therefore not in `capacity`.
+    unavailable_reason: Text = ""
+    excluded_gpus: Unsigned = 0  # GPUs that no task can use now, and that are therefore not in `capacity`.
     # If the worker stops now, its absence is not a problem until this time, because it is paused or outside its hours.
-    excused_until_utc: Moment = 0.0
-    closed_by: ClosedBy = ""
+    excused_until_utc: Timestamp = 0.0
+    unavailable_code: UnavailableCode = ""
     # The user that handlers run as, and commands unless they run as leased users or as their submitters.
     task_user: Name = ""
-    withheld_because: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
+    excluded_reason: Text = ""  # Follows the words "GPUs are", such as "in use outside taskd by python".
     draining_gpus: Unsigned = 0  # GPUs in `capacity` that running tasks hold, and that are excluded once those finish.
     devices: DeviceNames = {}  # The devices available to new tasks. Excluded GPUs are not listed.
     # Configured, registered and draining services. No type belongs to two that are not draining.
@@ -348,15 +348,15 @@ class Offer(Part, frozen=True):
     @property
     def full_capacity(self) -> dict[str, int]:
         """The capacity, including excluded GPUs."""
-        if not self.withheld_gpus:
+        if not self.excluded_gpus:
             return self.capacity
-        return {**self.capacity, "gpus": self.capacity.get("gpus", 0) + self.withheld_gpus}
+        return {**self.capacity, "gpus": self.capacity.get("gpus", 0) + self.excluded_gpus}
 
 
-NOTHING_OFFERED = Offer(0, {}, {}, ())
+EMPTY_OFFER = Offer(0, {}, {}, ())
 
 
-class GpuUsage(Part, frozen=True):
+class GpuUsage(MessageValue, frozen=True):
     """One of a worker's GPUs. `name` is as in CUDA_VISIBLE_DEVICES. Values the driver omits are None or empty."""
 
     name: PrintableName
@@ -368,7 +368,7 @@ class GpuUsage(Part, frozen=True):
     owners: Annotated[tuple[Name, ...], Meta(max_length=GPU_OWNERS_MAX)] = ()  # of the tasks that hold it
 
 
-class Assignment(Part, frozen=True):
+class Assignment(MessageValue, frozen=True):
     """One attempt for a worker. `spec` is the msgpack of a TaskSpec, encoded once at submission."""
 
     key: AttemptKey
@@ -380,7 +380,7 @@ class Assignment(Part, frozen=True):
 Phase = Literal["", "getting_files", "unpacking", "installing", "starting", "blocked", "sending_results"]
 
 
-class AttemptProgress(Part, frozen=True):
+class AttemptProgress(MessageValue, frozen=True):
     """An attempt's progress: the completed fraction, if known, and a short status text.
 
     Without a phase, both come from the task. During a phase they come from the worker, for example while it installs
@@ -421,16 +421,16 @@ class AttemptProgress(Part, frozen=True):
 NO_PROGRESS = AttemptProgress(None)  # The task's code is running and has reported nothing.
 
 
-class CheckpointCopy(Part, frozen=True):
+class DirectorySnapshot(MessageValue, frozen=True):
     """A snapshot of a `resume` task's directory, kept in the file store. See files/copies/index.py."""
 
     number: Unsigned  # increases within the attempt
     index: ArchiveName
     packs: Annotated[tuple[ArchiveName, ...], Meta(max_length=PACKS_MAX)]
-    output: ArchiveName  # a CopiedOutput
+    output: ArchiveName  # a SnapshotOutput
     size_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]  # of the index and the packs
-    taken_utc: Moment
-    ran_s: Moment  # how long the command had run by then
+    taken_utc: Timestamp
+    ran_s: Timestamp  # how long the command had run by then
     is_final: bool  # The command had exited.
 
     @property
@@ -442,62 +442,62 @@ class CheckpointCopy(Part, frozen=True):
 OriginKind = Literal["beginning", "directory", "copy"]
 
 
-class AttemptOrigin(Part, frozen=True):
+class AttemptOrigin(MessageValue, frozen=True):
     """What an attempt of a `resume` task started from."""
 
     kind: OriginKind
     index: Annotated[str, Meta(max_length=64)]  # of the snapshot; empty for the other kinds
-    text: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)]  # a human-readable description
-    uncopied_s: Moment = 0.0  # for a lost attempt's directory: how much work it has beyond the newest snapshot
+    text: Annotated[str, Meta(max_length=SNAPSHOT_TEXT_CHARS_MAX)]  # a human-readable description
+    unsaved_s: Timestamp = 0.0  # for a lost attempt's directory: how much work it has beyond the newest snapshot
 
     def bounded(self) -> AttemptOrigin:
         """Return a copy with `text` truncated to one line within the protocol's limit."""
-        return structs.replace(self, text=one_line(self.text, COPY_TEXT_CHARS_MAX))
+        return structs.replace(self, text=one_line(self.text, SNAPSHOT_TEXT_CHARS_MAX))
 
 
-class CopyStatus(Part, frozen=True):
+class SnapshotStatus(MessageValue, frozen=True):
     """The state of an attempt's snapshots. It is first reported when the command starts."""
 
     origin: AttemptOrigin
-    newest: CheckpointCopy | None = None
-    problem: Annotated[str, Meta(max_length=COPY_TEXT_CHARS_MAX)] = ""  # why the next snapshot is long overdue
+    newest: DirectorySnapshot | None = None
+    problem: Annotated[str, Meta(max_length=SNAPSHOT_TEXT_CHARS_MAX)] = ""  # why the next snapshot is long overdue
 
-    def bounded(self) -> CopyStatus:
+    def bounded(self) -> SnapshotStatus:
         """Return a copy with `problem` truncated to one line within the protocol's limit."""
-        return structs.replace(self, problem=one_line(self.problem, COPY_TEXT_CHARS_MAX))
+        return structs.replace(self, problem=one_line(self.problem, SNAPSHOT_TEXT_CHARS_MAX))
 
 
-class AttemptStarted(Part, frozen=True):
+class AttemptStarted(MessageValue, frozen=True):
     """A worker started an attempt. Sent again when its progress, snapshots or memory usage change."""
 
     key: AttemptKey
-    started_utc: Moment  # 0 while the worker has no process for it, for example while downloading its files
+    started_utc: Timestamp  # 0 while the worker has no process for it, for example while downloading its files
     progress: AttemptProgress | None = None
-    copies: CopyStatus | None = None  # None: nothing new
+    snapshots: SnapshotStatus | None = None  # None: nothing new
     memory_bytes: Unsigned = 0  # its peak in the last few minutes; 0 if it has always been small
 
 
-class AdoptableCommand(Part, frozen=True):
+class AdoptableCommand(MessageValue, frozen=True):
     """A command that a worker launched and has not signaled, so it can continue even if it was declared lost."""
 
     key: AttemptKey
-    ran_s: Moment | None  # its run time, excluding suspends; None if it has not started or is only uploading results
+    ran_s: Timestamp | None  # its run time, excluding suspends; None if it has not started or is only uploading results
 
 
-class AttemptDevices(Part, frozen=True):
+class AttemptDevices(MessageValue, frozen=True):
     """The devices that a running attempt holds."""
 
     key: AttemptKey
     names: DeviceNames
 
 
-class AttemptEnded(Part, frozen=True):
+class AttemptEnded(MessageValue, frozen=True):
     """How an attempt finished. `outcome` is an Outcome, and `report` is a msgpack-encoded Report."""
 
     key: AttemptKey
     outcome: Annotated[int, Meta(ge=0, le=255)]
-    started_utc: Moment  # 0 if the attempt never started.
-    ended_utc: Moment
+    started_utc: Timestamp  # 0 if the attempt never started.
+    ended_utc: Timestamp
     report: bytes = b""
 
 
@@ -519,14 +519,14 @@ class Ping(Message, frozen=True):
     """A heartbeat that requests a Pong. `sent_utc` is the sender's clock."""
 
     number: Unsigned
-    sent_utc: Moment
+    sent_utc: Timestamp
 
 
 class Pong(Message, frozen=True):
     """The response to the Ping with this number. `sent_utc` is the responder's clock, for estimating the offset."""
 
     number: Unsigned
-    sent_utc: Moment
+    sent_utc: Timestamp
 
 
 class Goodbye(Message, frozen=True):
@@ -538,7 +538,7 @@ class Goodbye(Message, frozen=True):
 
     reason: Text
     taken_by: PrintableName = ""
-    is_copy: bool = False
+    is_clone: bool = False
 
 
 class Request(Message, frozen=True):
@@ -641,7 +641,7 @@ class Problems(Message, frozen=True):
     fingerprint: Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,16}\Z")] = ""
 
 
-class SchedulerPlace(Part, frozen=True):
+class SchedulerAddress(MessageValue, frozen=True):
     """Where a scheduler listens: HOST:PORT, with an IP address."""
 
     node_id: Unsigned
@@ -654,7 +654,7 @@ class Schedulers(Message, frozen=True):
     minute."""
 
     port: Annotated[int, Meta(ge=0, le=65_535)]
-    others: Annotated[tuple[SchedulerPlace, ...], Meta(max_length=SCHEDULER_HINTS_MAX)]
+    others: Annotated[tuple[SchedulerAddress, ...], Meta(max_length=SCHEDULER_HINTS_MAX)]
 
 
 # -- Between schedulers ------------------------------------------------------------------------------------------------
@@ -860,7 +860,7 @@ class Cancel(Message, frozen=True):
     term: Term
     keys: tuple[AttemptKey, ...]
     is_repeated: bool = False
-    is_given_up: bool = False
+    is_abandoned: bool = False
 
 
 class Recall(Message, frozen=True):
@@ -914,26 +914,26 @@ class Acknowledged(Message, frozen=True):
 _BOTH: frozenset[Role] = frozenset({"scheduler", "worker"})
 _WORKER: frozenset[Role] = frozenset({"worker"})
 _SCHEDULER: frozenset[Role] = frozenset({"scheduler"})
-_SELDOM = 50
-_NOW_AND_THEN = 500
-_OFTEN = 10_000
-_DATA = 50_000
+_RATE_LOW = 50
+_RATE_MEDIUM = 500
+_RATE_HIGH = 10_000
+_RATE_DATA = 50_000
 
 # Each rule is (roles that may send, limit per second, message types). The limit for pings allows for up to twenty
 # heartbeats per second, and for a burst after a stall.
 _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
-    (_BOTH, _SELDOM, (Hello, Goodbye, Problems)),
-    (_BOTH, _NOW_AND_THEN, (Ping, Pong, Leading)),
-    (_BOTH, _OFTEN, (Request, Response, Abandon)),
-    (_BOTH, _DATA, (RequestPart, ResponsePart, Taken)),
-    (_SCHEDULER, _SELDOM, (Claim, Attach, Wanted, HandOver, Registered)),
-    (_SCHEDULER, _NOW_AND_THEN, (Schedulers, Denied)),
-    (_SCHEDULER, _OFTEN, (Page, PageTaken)),
-    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Acknowledged)),
-    (_SCHEDULER, _DATA, (Preempt, Signal, Enter, DownloadAhead)),
-    (_WORKER, _SELDOM, (Register, Inventory, Usage)),
-    (_WORKER, _NOW_AND_THEN, (Offering,)),
-    (_WORKER, _DATA, (Started, Finished, DevicesHeld)),
+    (_BOTH, _RATE_LOW, (Hello, Goodbye, Problems)),
+    (_BOTH, _RATE_MEDIUM, (Ping, Pong, Leading)),
+    (_BOTH, _RATE_HIGH, (Request, Response, Abandon)),
+    (_BOTH, _RATE_DATA, (RequestPart, ResponsePart, Taken)),
+    (_SCHEDULER, _RATE_LOW, (Claim, Attach, Wanted, HandOver, Registered)),
+    (_SCHEDULER, _RATE_MEDIUM, (Schedulers, Denied)),
+    (_SCHEDULER, _RATE_HIGH, (Page, PageTaken)),
+    (_SCHEDULER, _RATE_DATA, (Replicate, Replicated, Run, Cancel, Recall, Acknowledged)),
+    (_SCHEDULER, _RATE_DATA, (Preempt, Signal, Enter, DownloadAhead)),
+    (_WORKER, _RATE_LOW, (Register, Inventory, Usage)),
+    (_WORKER, _RATE_MEDIUM, (Offering,)),
+    (_WORKER, _RATE_DATA, (Started, Finished, DevicesHeld)),
 )
 
 MAY_SEND = {kind: roles for roles, _, kinds in _RULES for kind in kinds}
@@ -944,7 +944,7 @@ MESSAGES_PER_S_MAX = {kind: per_s for _, per_s, kinds in _RULES for kind in kind
 
 Any: object = Union[tuple(MAY_SEND)]  # noqa: UP007  # not an annotation
 
-AT_ONCE: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
+SENT_IMMEDIATELY: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
 """The messages that schedulers send without waiting for their disk, because they depend only on durable data.
 
 All other scheduler messages wait (scheduler/disk/outbox.py), so omitting a message here makes taskd slow, not wrong.

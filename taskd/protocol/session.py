@@ -27,7 +27,7 @@ HELLO_TIMEOUT_S = 5.0
 LATE_HEARTBEATS = 1.5  # After this many heartbeat intervals without a ping, the peer is late.
 # After at most this many intervals, a node sends its own ping, to measure the round trip and the peer's clock.
 MEASURE_HEARTBEATS = 8
-PING_MOMENTS = 2  # Pings are aligned to this many ticks per heartbeat interval.
+PING_TICKS_PER_HEARTBEAT = 2  # Pings are aligned to this many ticks per heartbeat interval.
 WINDOW_S = 1.0
 GREETING_BYTES_MAX = 64 << 10  # Bytes that a peer may send up to and including its Hello.
 BYTES_PER_S_MAX = 256 << 20  # Bytes per second from one peer. Further bytes are read in the next second.
@@ -39,10 +39,10 @@ Mismatch = Literal["other_key", "other_version", "other_cluster", "same_id"]
 """Why two taskd nodes cannot work together."""
 
 
-class Standing(Struct, frozen=True):
+class LeadershipStatus(Struct, frozen=True):
     """What a node reports about its leadership to a node with a different protocol version. See VersionRefusal."""
 
-    leads: bool = False
+    is_leader: bool = False
     may_lead: bool = False
 
 
@@ -54,28 +54,28 @@ class State(Enum):
     CLOSED = auto()
 
 
-class Budget:
+class PeerRateLimiter:
     """Rate limits for one peer, per second. They also apply to nodes that have the cluster key.
 
     The limits on messages are far above what a healthy node sends. A node that exceeds them is disconnected before it
     slows down other nodes. A node that sends too many bytes is only delayed.
     """
 
-    __slots__ = ("_bytes", "_counts", "_window_began_at")
+    __slots__ = ("_bytes", "_counts", "_window_started_at")
 
     def __init__(self, now: float) -> None:
-        self._window_began_at = now
+        self._window_started_at = now
         self._bytes = 0
         self._counts: dict[type[msg.Message], int] = {}
 
     def count_bytes(self, size_bytes: int, now: float) -> float:
         """Count received bytes. Returns how many seconds to pause reading."""
-        if now - self._window_began_at >= WINDOW_S:
-            self._window_began_at = now
+        if now - self._window_started_at >= WINDOW_S:
+            self._window_started_at = now
             self._bytes = 0
             self._counts.clear()
         self._bytes += size_bytes
-        return self._window_began_at + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
+        return self._window_started_at + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
 
     def count_message(self, kind: type[msg.Message]) -> None:
         """Count a message. Raises ProtocolError if it exceeds the limit."""
@@ -111,19 +111,19 @@ class PeerSession:
         utc: Callable[[], float],
         heartbeat_s: float = 0.5,
         timeout_s: float = 2.5,
-        standing: Callable[[], Standing] = Standing,
+        leadership_status: Callable[[], LeadershipStatus] = LeadershipStatus,
         protocol: int | None = None,
     ) -> None:
         self.state = State.GREETING
         self.peer: msg.NodeInfo | None = None
         self.goodbye: str | None = None
         self.taken_by = ""  # the name of another node with our node ID: the peer itself, or a node that it knows
-        self.is_copy = False  # the node `taken_by` runs from a clone of our disk
+        self.is_clone = False  # the node `taken_by` runs from a clone of our disk
         self.mismatch: Mismatch | None = None  # why the peer's hello was rejected
         self.refusal: VersionRefusal | None = None  # from a peer in our cluster with a different version
         self.protocol = msg.PROTOCOL_VERSION if protocol is None else protocol
-        self.is_itself = False  # the peer is this same process
-        self.last_answered_ping = 0  # the number of our newest ping that the peer responded to
+        self.is_self = False  # the peer is this same process
+        self.last_acked_ping = 0  # the number of our newest ping that the peer responded to
         self.round_trip_s: float | None = None
         self.clock_offset_s: float | None = None
         self._node = node
@@ -133,11 +133,11 @@ class PeerSession:
         self._utc = utc
         self._heartbeat_s = heartbeat_s
         self._timeout_s = timeout_s
-        self._standing = standing
+        self._leadership_status = leadership_status
         self._peer_protocol: int | None = None
         self._unread = b""  # received bytes, buffered until the peer's version is known
         self._reader = FrameReader(GREETING_BYTES_MAX)
-        self._budget = Budget(now)
+        self._rate_limiter = PeerRateLimiter(now)
         self.read_pause_s = 0.0  # pause reading for this long: the peer exceeded its byte rate
         self._received_at = now
         self._hello_due_at = now + HELLO_TIMEOUT_S
@@ -148,7 +148,7 @@ class PeerSession:
         self._round_trips: list[tuple[float, float]] = []  # (round-trip seconds, peer's clock offset)
         self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
-    def to_send(self) -> list[bytes]:
+    def take_outgoing(self) -> list[bytes]:
         """Return and clear the frames that the session itself has queued."""
         frames = self._outgoing
         self._outgoing = []
@@ -158,16 +158,16 @@ class PeerSession:
         """Return the messages in `data` that are not for the session itself. Raises ProtocolError, Refused."""
         self._received_at = now
         received: list[msg.Message] = []
-        self.read_pause_s = self._budget.count_bytes(len(data), now)
+        self.read_pause_s = self._rate_limiter.count_bytes(len(data), now)
         if self._peer_protocol != self.protocol:
             data = self._check_version(data)
-        spend = self._budget.count_message
+        count_message = self._rate_limiter.count_message
         for message in self._reader.feed(data):
             if self.state is State.GREETING:
                 self._accept_hello(message, now)
             elif self.state is State.OPEN:
                 kind = type(message)
-                spend(kind)
+                count_message(kind)
                 if not msg.MAY_SEND[kind] & self.certified_roles:
                     roles = ",".join(sorted(self.certified_roles))
                     raise ProtocolError(f"a {roles} may not send {kind.__name__}")
@@ -187,7 +187,7 @@ class PeerSession:
         while (frame := split_frame(self._unread, GREETING_BYTES_MAX)) is not None:
             body, rest = frame
             if self._peer_protocol is not None:
-                raise self._refuse_version(self._peer_protocol, decode_refusal(body))
+                raise self._reject_version(self._peer_protocol, decode_refusal(body))
             protocol = protocol_of_hello(body)
             if protocol in (None, self.protocol):  # None: not a Hello, which `_accept_hello` rejects.
                 self._peer_protocol = self.protocol
@@ -202,16 +202,21 @@ class PeerSession:
     def _send_refusal(self) -> None:
         """Queue the VersionRefusal that identifies this node to a peer with a different version."""
         node = self._node
-        standing = self._standing()
+        leadership_status = self._leadership_status()
         refusal = VersionRefusal(
-            self.protocol, node.version, self._cluster, node.name, standing.leads, standing.may_lead
+            self.protocol,
+            node.version,
+            self._cluster,
+            node.name,
+            leadership_status.is_leader,
+            leadership_status.may_lead,
         )
         self._outgoing.append(encode(refusal))
 
-    def _refuse_version(self, protocol: int, refusal: VersionRefusal | None) -> Refused:
+    def _reject_version(self, protocol: int, refusal: VersionRefusal | None) -> Refused:
         """Record a version mismatch, with the peer's VersionRefusal if that is valid, and return the error to raise."""
         if refusal is not None and refusal.cluster != self._cluster:
-            return self._refuse_cluster(refusal.cluster)
+            return self._reject_cluster(refusal.cluster)
         if refusal is not None and refusal.protocol == protocol and msg.is_printable(refusal.name + refusal.release):
             self.refusal = refusal
         self.mismatch = "other_version"
@@ -220,7 +225,7 @@ class PeerSession:
             f"speaks version {protocol} of the protocol, and we speak {self.protocol}: upgrade taskd {where}"
         )
 
-    def _refuse_cluster(self, cluster: str) -> Refused:
+    def _reject_cluster(self, cluster: str) -> Refused:
         self.mismatch = "other_cluster"
         return Refused(f"belongs to the cluster {cluster!r}, but this node belongs to {self._cluster!r}")
 
@@ -232,21 +237,21 @@ class PeerSession:
         """
         if isinstance(message, msg.Goodbye):
             self.taken_by = message.taken_by
-            self.is_copy = message.is_copy
+            self.is_clone = message.is_clone
             raise Refused(f"refuses this node: {message.reason}")
         if not isinstance(message, msg.Hello):
             raise ProtocolError(f"the first message must be Hello, not {type(message).__name__}")
         node = message.node
         if message.cluster != self._cluster:
-            raise self._refuse_cluster(message.cluster)
+            raise self._reject_cluster(message.cluster)
         if node.node_id != self.certified_id or not frozenset(node.roles) <= self.certified_roles:
             raise Refused(f"claims to be node {node.node_id}, but its certificate is for node {self.certified_id}")
         if node.store_id == self._node.store_id and node.boot == self._node.boot:
-            self.is_itself = True
+            self.is_self = True
             raise Refused("is this node itself")
         if node.store_id == self._node.store_id:
             self.taken_by = node.name
-            self.is_copy = True
+            self.is_clone = True
             self.mismatch = "same_id"
             raise Refused("runs from a copy of this node's disk: stop one of the two")
         if node.node_id == self._node.node_id:
@@ -268,7 +273,7 @@ class PeerSession:
         elif isinstance(message, msg.Goodbye):
             self.goodbye = message.reason
             self.taken_by = message.taken_by
-            self.is_copy = message.is_copy
+            self.is_clone = message.is_clone
             self.state = State.CLOSED
         else:
             raise ProtocolError("received a second Hello")
@@ -286,7 +291,7 @@ class PeerSession:
     def _on_pong(self, message: msg.Pong, now: float) -> None:
         """Record a Pong. If its ping was timed, update the round-trip and clock offset estimates."""
         if message.number <= self._ping_number:
-            self.last_answered_ping = max(self.last_answered_ping, message.number)
+            self.last_acked_ping = max(self.last_acked_ping, message.number)
         ping = self._timed_ping
         if ping is None or message.number != ping.number:
             return
@@ -308,7 +313,7 @@ class PeerSession:
         self._outgoing.append(encode(msg.Ping(self._ping_number, sent_utc)))
         # Align the pings of all connections to the same few ticks. A hundred pings in one event loop iteration take far
         # less CPU time than a hundred separate wakeups.
-        step_s = self._heartbeat_s / PING_MOMENTS
+        step_s = self._heartbeat_s / PING_TICKS_PER_HEARTBEAT
         self._ping_due_at = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 _Text = Annotated[str, Meta(max_length=255)]
-_NOT_READABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class VersionRefusal(Struct, array_like=True, frozen=True, tag="refusal"):
@@ -30,7 +30,7 @@ class VersionRefusal(Struct, array_like=True, frozen=True, tag="refusal"):
     release: _Text
     cluster: _Text
     name: _Text
-    leads: bool
+    is_leader: bool
     may_lead: bool
 
 
@@ -42,7 +42,7 @@ def protocol_of_hello(body: bytes) -> int | None:
     """Return the protocol version from a Hello of any version, or None if the frame body is not a Hello."""
     try:
         return msgspec.msgpack.decode(body, type=_HelloStart).protocol
-    except _NOT_READABLE:
+    except _DECODE_ERRORS:
         return None
 
 
@@ -50,5 +50,5 @@ def decode_refusal(body: bytes) -> VersionRefusal | None:
     """Decode a VersionRefusal from a frame body, or return None if it holds something else."""
     try:
         return msgspec.msgpack.decode(body, type=VersionRefusal)
-    except _NOT_READABLE:
+    except _DECODE_ERRORS:
         return None

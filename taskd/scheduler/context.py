@@ -16,7 +16,7 @@ from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.nodes import KnownNodes
 from taskd.scheduler.disk.outbox import Continue, Outbox
 from taskd.scheduler.disk.reads import ReadEffect, Reads
-from taskd.scheduler.replication.flaps import Flaps
+from taskd.scheduler.replication.flaps import FlapDetector
 from taskd.scheduler.replication.page_sender import PageSender
 from taskd.scheduler.signing import Signer
 from taskd.scheduler.stats import Stats
@@ -48,7 +48,7 @@ class SchedulerContext:
         self.ages = Ages(self.metadata)
         self.nodes = KnownNodes(self.outbox, self.metadata, self.ages)
         self.sender = PageSender(self.outbox, self.reads)
-        self.flaps = Flaps()
+        self.flaps = FlapDetector()
         self.signer = Signer(b"")  # The daemon sets the real secrets at startup, if the cluster has a key.
         self.stats = Stats()
 
@@ -75,30 +75,30 @@ class LeaderContext:
     def settings(self) -> SchedulerSettings:
         return self.common.settings
 
-    def after_commit(self, go_on: Callable[[float], None]) -> None:
+    def after_commit(self, callback: Callable[[float], None]) -> None:
         """Call `callback` once everything written so far is durable, unless the term is over by then."""
 
-        def durable(now: float) -> None:
+        def on_durable(now: float) -> None:
             if not self.is_over:
-                go_on(now)
+                callback(now)
 
-        self.outbox.after_durable(Continue(durable))
+        self.outbox.after_durable(Continue(on_durable))
 
-    def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
+    def read(self, make_effect: ReadEffect, callback: Callable[[Any, float], None]) -> None:
         """Request a read and call `callback` with the result, which includes everything that is durable now."""
 
-        def answered(event: Any, now: float) -> None:
+        def on_result(event: Any, now: float) -> None:
             if not self.is_over:
-                then(event, now)
+                callback(event, now)
 
-        self.common.reads.request(make, answered)
+        self.common.reads.request(make_effect, on_result)
 
     def read_rows(
         self,
         ids: Iterable[bytes],
-        then: Callable[[dict[bytes, TaskRow], float], None],
+        callback: Callable[[dict[bytes, TaskRow], float], None],
         now: float,
-        but: Container[bytes] = (),
+        exclude: Container[bytes] = (),
     ) -> None:
         """Read the tasks in `ids` but not in `exclude`, and call `callback` with the existing rows, by ID.
 
@@ -112,17 +112,17 @@ class LeaderContext:
             is_outdated = self.outbox.is_outdated
             # If any row is stale, read all rows again: changes are tracked only during a read, so older rows cannot be
             # trusted.
-            wanted = [id for id in ids if id not in but]
-            if all(id in rows_read and not is_outdated(id, rows_read[id]) for id in wanted):
-                then({id: row for id, row in rows_read.items() if row is not None and id not in but}, now)
+            required_ids = [id for id in ids if id not in exclude]
+            if all(id in rows_read and not is_outdated(id, rows_read[id]) for id in required_ids):
+                callback({id: row for id, row in rows_read.items() if row is not None and id not in exclude}, now)
                 return
 
             def on_rows(event: RowsRead, now: float) -> None:
                 rows_read.clear()
-                rows_read.update(dict.fromkeys(wanted))
+                rows_read.update(dict.fromkeys(required_ids))
                 rows_read.update((row.id, row) for row in event.rows)
                 deliver_or_read(now)
 
-            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, wanted), on_rows))
+            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, required_ids), on_rows))
 
         deliver_or_read(now)

@@ -24,7 +24,7 @@ from taskd.scheduler.leader.arrays import Progress
 from taskd.scheduler.leader.leader import ON_CLIENT, ON_WORKER, Leader
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import WorkerRegistry
-from taskd.scheduler.replication.row_checks import first_problem
+from taskd.scheduler.replication.row_checks import validate_rows
 from taskd.scheduler.replication.standby import Stage, Standby
 from taskd.scheduler.replication.standby_tracker import StandbyView
 
@@ -66,7 +66,7 @@ class Scheduler:
         return self.leadership.leader
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.leader is not None
 
     @property
@@ -81,7 +81,7 @@ class Scheduler:
     @property
     def is_in_sync(self) -> bool:
         """Whether this scheduler is the leader, or a standby that has all of the leader's commits."""
-        return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed_term is not None)
+        return self.is_leader or (self._standby.stage is Stage.IN_SYNC and self.election.followed_term is not None)
 
     @property
     def task_cache(self) -> TaskCache:
@@ -93,9 +93,9 @@ class Scheduler:
         """The workers; empty unless this scheduler leads."""
         return self.leader.registry if self.leader is not None else self._empty_registry
 
-    def gives_up_utc(self, task: Task) -> float | None:
+    def grace_deadline_utc(self, task: Task) -> float | None:
         """Return when a task's open attempt will be declared lost if its worker stays disconnected."""
-        return self.leader.gives_up_utc(task) if self.leader is not None else None
+        return self.leader.grace_deadline_utc(task) if self.leader is not None else None
 
     def standbys(self, now: float) -> list[StandbyView]:
         return self.leader.standbys.views(now) if self.leader is not None else []
@@ -104,25 +104,25 @@ class Scheduler:
     def durability(self) -> str:
         """The durability of a task that is accepted now: "replicated" or "local"."""
         if self.outbox.is_shared:
-            is_copied = self.outbox.is_store_copied
+            is_replicated = self.outbox.is_store_replicated
         else:
-            is_copied = self.leader is not None and bool(self.leader.standbys.in_sync)
-        return "replicated" if is_copied else "local"
+            is_replicated = self.leader is not None and bool(self.leader.standbys.in_sync)
+        return "replicated" if is_replicated else "local"
 
     @property
-    def lacks_copies(self) -> bool:
+    def is_below_min_replicas(self) -> bool:
         """Whether submissions are rejected because `min_replicas` requires a standby and none is available."""
-        return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_copy
+        return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.expects_replica
 
     def counts(self) -> dict[tuple[str, str], int]:
         """Count unfinished tasks by state and queue. Unmaterialized array tasks are counted as "to_come"."""
-        found = self.task_cache.counts.as_dict()
-        for _, array in self.task_cache.array_counts.with_array():
+        counts = self.task_cache.counts.as_dict()
+        for _, array in self.task_cache.array_counts.open_arrays():
             progress = self.progress(array.id)
             key = ("to_come", array.spec.queue)
             if progress is not None and progress.to_come:
-                found[key] = found.get(key, 0) + progress.to_come
-        return found
+                counts[key] = counts.get(key, 0) + progress.to_come
+        return counts
 
     def progress(self, array: bytes) -> Progress | None:
         """Return an array's progress, or None if the array is not open or this scheduler does not lead."""
@@ -149,13 +149,21 @@ class Scheduler:
             return True
         if self.leader is not None:
             return self.leader.standbys.has_acknowledged(node_id, commit_id)
-        followed = self._standby.term
-        return followed is not None and followed.node_id == node_id and self._standby.leader_has(commit_id)
+        followed_term = self._standby.term
+        return (
+            followed_term is not None
+            and followed_term.node_id == node_id
+            and self._standby.leader_has_commit(commit_id)
+        )
 
-    def is_being_copied(self, commit_id: msg.CommitId) -> bool:
-        """Whether an in-sync standby has yet to acknowledge this commit. CopiesAwaited waits for that."""
+    def is_being_replicated(self, commit_id: msg.CommitId) -> bool:
+        """Whether an in-sync standby has yet to acknowledge this commit. ReplicationAwaited waits for that."""
         leader = self.leader
-        return leader is not None and commit_id.term == leader.term and commit_id.lsn > leader.standbys.lsn_everywhere
+        return (
+            leader is not None
+            and commit_id.term == leader.term
+            and commit_id.lsn > leader.standbys.min_acknowledged_lsn
+        )
 
     # -- Startup and configuration -------------------------------------------------------------------------------------
 
@@ -167,11 +175,11 @@ class Scheduler:
         self.election.greatest_term = event.term
         self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
         self.metadata.load(event.metadata)
-        may_lack_tasks = event.is_empty and not self._is_founder
+        may_be_missing_tasks = event.is_empty and not self._is_founder
         if self._common.is_shared:
             self.election.join(now, HEARTBEAT_TIMEOUT_S)
         else:
-            self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if may_lack_tasks else JOIN_S)
+            self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if may_be_missing_tasks else JOIN_S)
 
     def on_settings_changed(self, event: ev.SettingsChanged, now: float) -> None:
         self._common.settings = event.settings
@@ -181,7 +189,7 @@ class Scheduler:
     def on_keys_changed(self, event: ev.KeysChanged, now: float) -> None:
         """Use the new secrets. A leader sends the new signature of its term to all nodes."""
         self.signer.set_secrets(event.secrets, event.replaced)
-        if self.leads:
+        if self.is_leader:
             self.leadership.broadcast_leading(now)
 
     # -- Clients and workers -------------------------------------------------------------------------------------------
@@ -195,39 +203,39 @@ class Scheduler:
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
                 # Reply NoLeader after the wait, so that the caller retries and rechecks which of its tasks are new.
-                leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
+                leadership.quiesce.defer(lambda now: self.outbox.emit_now(Reply(event.call, NoLeader())))
             else:
                 leadership.quiesce.defer(lambda now: self.on_client(event, now))
         elif leadership.leader is None:
-            self.outbox.at_once(Reply(event.call, NoLeader()))
-        elif isinstance(event, ev.Submitted) and (refusal := self._submission_refusal()) is not None:
-            self.outbox.at_once(Reply(event.call, refusal))
+            self.outbox.emit_now(Reply(event.call, NoLeader()))
+        elif isinstance(event, ev.Submitted) and (rejection := self._submission_rejection()) is not None:
+            self.outbox.emit_now(Reply(event.call, rejection))
         else:
             ON_CLIENT[type(event)](leadership.leader, event, now)
 
-    def _submission_refusal(self) -> Unavailable | None:
+    def _submission_rejection(self) -> Unavailable | None:
         if self.leadership.is_stopping:
             return Stopping()
-        if self.lacks_copies:
+        if self.is_below_min_replicas:
             return Unavailable("no standby is in sync, and min_replicas requires one")
         return None
 
-    def on_copies_awaited(self, event: ev.CopiesAwaited, now: float) -> None:
+    def on_replication_awaited(self, event: ev.ReplicationAwaited, now: float) -> None:
         """Reply once the in-sync standbys have all commits so far, or immediately if this scheduler does not lead."""
         if self.leader is not None:
-            self.leader.standbys.await_copies(event.call)
+            self.leader.standbys.await_replication(event.call)
         else:
-            self.outbox.at_once(Reply(event.call, None))
+            self.outbox.emit_now(Reply(event.call, None))
 
     def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
         """Release the capacity that was reserved for the remaining parts of a long submission."""
         if self.leader is not None:
             self.leader.admission.end_list(event.list_id)
 
-    def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
+    def on_run_skipped(self, event: ev.RunNotStarted, now: float) -> None:
         """Record that a run of a schedule was skipped, or could not be submitted."""
         self.leadership.call_leader(
-            lambda leader, now: leader.schedules.leave_out(event.run, event.kind, event.reason, now), now
+            lambda leader, now: leader.schedules.skip_run(event.run, event.kind, event.reason, now), now
         )
 
     def on_worker(self, sender: int, message: msg.Message, now: float) -> None:
@@ -254,10 +262,10 @@ class Scheduler:
 
     def _disconnect_if_invalid(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Disconnect the sender if the message has invalid rows, and return whether it did."""
-        problem = first_problem(message.rows, message.metadata)
+        problem = validate_rows(message.rows, message.metadata)
         if problem:
-            self.outbox.at_once(Log("error", "rejected invalid rows", {"peer": sender, "reason": problem}))
-            self.outbox.at_once(Disconnect(sender, problem))
+            self.outbox.emit_now(Log("error", "rejected invalid rows", {"peer": sender, "reason": problem}))
+            self.outbox.emit_now(Disconnect(sender, problem))
         return bool(problem)
 
     def on_attach(self, sender: int, message: msg.Attach, now: float) -> None:
@@ -282,11 +290,11 @@ class Scheduler:
     # -- Storage -------------------------------------------------------------------------------------------------------
 
     def on_read(self, event: ev.ReadDone, now: float) -> None:
-        self._common.reads.on_answer(event, now)
+        self._common.reads.on_read_done(event, now)
 
     def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
         """Exit, because a scheduler cannot work without reading its database."""
-        self.outbox.at_once(Exit(1, f"reading the database failed: {event.reason}"))
+        self.outbox.emit_now(Exit(1, f"reading the database failed: {event.reason}"))
 
     def on_space_changed(self, event: ev.SpaceChanged, now: float) -> None:
         self.outbox.is_disk_low = event.is_low
@@ -295,15 +303,15 @@ class Scheduler:
         """Release the effects that waited for this commit."""
         if self.leader is not None:
             self.leader.standbys.on_committed()
-        self.outbox.at_once(*self.outbox.on_committed(event.seq))
+        self.outbox.emit_now(*self.outbox.on_committed(event.seq))
 
     def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
         """Drop the pending effects, send errors to their clients, and exit. The next process reloads from disk."""
         error = Stopping("the scheduler could not write to its disk; the call may or may not have taken effect")
         for effect in self.outbox.on_commit_failed():
             if isinstance(effect, Reply):
-                self.outbox.at_once(Reply(effect.call, error))
-        self.outbox.at_once(Exit(1, f"commit failed: {event.reason}"))
+                self.outbox.emit_now(Reply(effect.call, error))
+        self.outbox.emit_now(Exit(1, f"commit failed: {event.reason}"))
 
     def on_fenced(self, event: ev.Fenced, now: float) -> None:
         """Step down: another scheduler took over the shared database, so our last commit was not written."""
@@ -314,7 +322,7 @@ class Scheduler:
 
     def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
         """Follow the leader recorded in a shared database, even if we have no connection to it."""
-        self.outbox.is_store_copied = event.is_copied
+        self.outbox.is_store_replicated = event.is_replicated
         self.election.on_heartbeat(event.term, now)
         if event.term is not None:
             self.leadership.obey_term(event.term, now)
@@ -334,13 +342,13 @@ class Scheduler:
         lsn = self.outbox.lsn  # the number of the open commit, before `release` starts the next one
         released = self.outbox.release()
         if leader is not None:
-            leader.standbys.answer_waiting_calls()
+            leader.standbys.reply_to_waiting_calls()
             for effect in released:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
-        at_once = self.outbox.take_at_once()
-        leadership.end_turn(at_once + released, now)
-        return at_once + self.outbox.take_at_once() + released  # `leadership.end_turn` may have added effects.
+        immediate = self.outbox.take_immediate()
+        leadership.end_turn(immediate + released, now)
+        return immediate + self.outbox.take_immediate() + released  # `leadership.end_turn` may have added effects.
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
         """Return the monotonic time at which `on_ticked` next needs to run."""
@@ -370,9 +378,9 @@ ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
     ev.SettingsChanged: Scheduler.on_settings_changed,
     ev.KeysChanged: Scheduler.on_keys_changed,
     **dict.fromkeys(ON_CLIENT, Scheduler.on_client),
-    ev.CopiesAwaited: Scheduler.on_copies_awaited,
+    ev.ReplicationAwaited: Scheduler.on_replication_awaited,
     ev.ListEnded: Scheduler.on_list_ended,
-    ev.RunLeftOut: Scheduler.on_run_left_out,
+    ev.RunNotStarted: Scheduler.on_run_skipped,
     **dict.fromkeys(ev.ReadDone.__subclasses__(), Scheduler.on_read),
     ev.ReadFailed: Scheduler.on_read_failed,
     ev.SpaceChanged: Scheduler.on_space_changed,

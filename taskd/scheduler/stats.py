@@ -27,7 +27,7 @@ class Histogram:
         self.sum += value
 
     def merge(self, other: Histogram) -> None:
-        self.counts = [own + added for own, added in zip(self.counts, other.counts, strict=True)]
+        self.counts = [count + added for count, added in zip(self.counts, other.counts, strict=True)]
         self.sum += other.sum
 
 
@@ -38,7 +38,7 @@ class Stats:
         self.submitted: Counter[tuple[str, str]] = Counter()  # (type, queue)
         # (type, queue, final state, outcome of the last attempt if there was one)
         self.finished: Counter[tuple[str, str, TaskState, Outcome | None]] = Counter()
-        self._names: set[tuple[str, str]] = set()
+        self._counter_keys: set[tuple[str, str]] = set()
         self.lost: Counter[str] = Counter()  # by cause
         self.retries = 0
         self.late_results = 0
@@ -60,10 +60,10 @@ class Stats:
 
     def _counter_key(self, type: str, queue: str) -> tuple[str, str]:
         """Return the key to count a task under: its type and queue, or OTHER once NAMES_MAX keys exist."""
-        name = (type, queue)
-        if name in self._names:
-            return name
-        if len(self._names) >= NAMES_MAX:
+        key = (type, queue)
+        if key in self._counter_keys:
+            return key
+        if len(self._counter_keys) >= NAMES_MAX:
             return (OTHER, OTHER)
-        self._names.add(name)
-        return name
+        self._counter_keys.add(key)
+        return key

@@ -340,12 +340,12 @@ class EventFilter(Struct, frozen=True):
     kinds: tuple[str, ...] = ()  # event kinds, or prefixes of kinds
     tasks: frozenset[bytes] = frozenset()
 
-    def wants_kind(self, kind: str) -> bool:
+    def matches_kind(self, kind: str) -> bool:
         return not self.kinds or kind.startswith(self.kinds)
 
-    def wants(self, kind: str, task_id: bytes) -> bool:
+    def matches(self, kind: str, task_id: bytes) -> bool:
         """Whether an event passes this filter. `task_id` is empty for node events."""
-        return self.wants_kind(kind) and (not self.tasks or task_id in self.tasks)
+        return self.matches_kind(kind) and (not self.tasks or task_id in self.tasks)
 
 
 class Health(ResponseBody, frozen=True):

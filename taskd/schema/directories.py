@@ -10,7 +10,7 @@ from msgspec import Meta
 from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Accepted, ArchiveName, Name
 
-LOCATED_MAX = 200  # Tasks in one DirectoriesRequest.
+DIRECTORY_LOOKUPS_MAX = 200  # Tasks in one DirectoriesRequest.
 
 
 class PackRequest(RequestBody, frozen=True):
@@ -26,7 +26,7 @@ class PackRequest(RequestBody, frozen=True):
 class DirectoriesRequest(RequestBody, frozen=True):
     """The tasks whose scratch directories to look up."""
 
-    ids: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=LOCATED_MAX)]
+    ids: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=DIRECTORY_LOOKUPS_MAX)]
 
 
 class ExecRequest(RequestBody, frozen=True):

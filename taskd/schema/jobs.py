@@ -11,7 +11,7 @@ from taskd.schema.base import RequestBody, ResponseBody
 from taskd.schema.tasks import Name
 from taskd.util.formats.limits import SIGNAL_MAX
 
-JOBS_NAMED_MAX = 10_000
+JOBS_SELECTED_MAX = 10_000
 JOBS_CHANGED_MAX = 1000
 
 JobNumber = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
@@ -21,7 +21,7 @@ class JobSelection(RequestBody, frozen=True):
     """Selects the jobs to list. All specified fields must match. Unknown job numbers are ignored."""
 
     # An array's job number selects all its tasks.
-    numbers: Annotated[tuple[JobNumber, ...], Meta(max_length=JOBS_NAMED_MAX)] = ()
+    numbers: Annotated[tuple[JobNumber, ...], Meta(max_length=JOBS_SELECTED_MAX)] = ()
     owners: Annotated[tuple[Name, ...], Meta(max_length=100)] = ()  # `me` is the caller.
     # Excludes jobs that finished more than this many seconds ago. 0 lists only unfinished jobs.
     ended_within: Annotated[float, Meta(ge=0, le=1e10)] | None = None

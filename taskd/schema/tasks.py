@@ -17,13 +17,13 @@ from taskd.schema.problems import ProblemView
 from taskd.util.formats import placeholders
 from taskd.util.formats.limits import (
     AMOUNT_MAX,
+    ARCHITECTURE_PATTERN,
     ARCHIVE_NAME_PATTERN,
     ARRAY_CONCURRENCY_MAX,
+    ARRAY_TASKS_MAX,
     DEPENDENCIES_MAX,
     DURATION_S_MAX,
-    ENTRIES_MAX,
     PRIORITY_MAX,
-    PROCESSOR_PATTERN,
     RETRIES_MAX,
     WAIT_S_MAX,
 )
@@ -31,8 +31,8 @@ from taskd.util.formats.limits import (
 FILES_MAX = 56  # Archives per task. A worker passes them all as file descriptors in one batch.
 SEND_EACH_MAX = 16
 CONSTRAINTS_MAX = 32
-ENTRY_ARCHIVES_MAX = 10_000  # Stored files with per-task inputs, per array.
-ENTRY_PATHS_MAX = 100_000  # Paths in those files. Every task listing decodes them.
+PER_TASK_ARCHIVES_MAX = 10_000  # Stored files with per-task inputs, per array.
+PER_TASK_PATHS_MAX = 100_000  # Paths in those files. Every task listing decodes them.
 
 UNFINISHED = ("scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling")
 FINISHED = ("succeeded", "failed", "cancelled", "timed_out", "expired")
@@ -88,7 +88,7 @@ class ArrayRequest(RequestBody, frozen=True):
     items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     packed: tuple[bytes, ...] = ()
     max_concurrent: Annotated[int, Meta(ge=0, le=ARRAY_CONCURRENCY_MAX)] = 0  # limit on unfinished tasks; 0: no limit
-    max_failures: Annotated[int, Meta(ge=0, le=ENTRIES_MAX)] | None = None  # exceeding this cancels the other tasks
+    max_failures: Annotated[int, Meta(ge=0, le=ARRAY_TASKS_MAX)] | None = None  # exceeding this cancels the other tasks
 
 
 class SubmitDirectory(RequestBody, frozen=True):
@@ -131,7 +131,9 @@ class ProjectRequest(RequestBody, frozen=True):
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
     list_directory: Path = ""  # uv runs here, and reads the nearest pyproject.toml or uv.toml with settings.
     # Only workers whose `arch` label has one of these values get the task. Empty: any.
-    processors: Annotated[tuple[Annotated[str, Meta(pattern=f"^{PROCESSOR_PATTERN}$")], ...], Meta(max_length=16)] = ()
+    processors: Annotated[
+        tuple[Annotated[str, Meta(pattern=f"^{ARCHITECTURE_PATTERN}$")], ...], Meta(max_length=16)
+    ] = ()
     glibc: Annotated[str, Meta(pattern="^([0-9][.][0-9]{1,3})?$")] = ""  # for conda: the minimum version
 
 
@@ -210,8 +212,8 @@ class Submission(RequestBody, frozen=True):
 
     def __post_init__(self) -> None:
         if not self.type:
-            is_call = self.http is not None and not (self.argv or self.shell)
-            msgspec.structs.force_setattr(self, "type", "http" if is_call else "command")
+            is_http = self.http is not None and not (self.argv or self.shell)
+            msgspec.structs.force_setattr(self, "type", "http" if is_http else "command")
 
 
 class Selection(RequestBody, frozen=True):

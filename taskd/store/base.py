@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, TaskRow, Term
@@ -41,9 +41,9 @@ class Query(Struct, frozen=True):
     limit: int = 100  # 1..10,000
     skips_retried: bool = False  # exclude retried tasks, except arrays, whose retry may be partial
     array: bytes = b""  # list only this array's tasks; by default array tasks are excluded
-    with_entries: bool = False  # also list the tasks of all arrays
+    with_array_tasks: bool = False  # also list the tasks of all arrays
     only_arrays: bool = False
-    ended_after_utc: float = 0.0  # exclude tasks that finished before this time
+    finished_after_utc: float = 0.0  # exclude tasks that finished before this time
     # Only tasks that depend on an ID with one of these prefixes. May yield a few false positives.
     after_prefixes: tuple[bytes, ...] = ()
     # Order by `list_position` instead of ID, as users expect. `before` is then a position too.
@@ -71,7 +71,7 @@ class LeaderHeartbeat(Struct, frozen=True):
     term: Term
     lsn: int  # the number of the leader's last commit
     heartbeats: int  # incremented while the leader has nothing to commit
-    is_copied: bool  # Commits wait until they are on two disks.
+    is_replicated: bool  # Commits wait until they are on two disks.
 
 
 class Store(Protocol):
@@ -87,7 +87,9 @@ class Store(Protocol):
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
         """Return a page of the unfinished tasks with IDs above `after`, and the next cursor or None."""
 
-    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+    async def missing_rows(
+        self, version_vector: Sequence[CommitId], after: bytes
+    ) -> tuple[list[TaskRow], bytes | None]:
         """Return a page of the tasks above `after` that `version_vector` does not cover, and the next cursor or None.
 
         A page has at most a few hundred tasks, or about 1 MiB.
@@ -105,15 +107,15 @@ class Store(Protocol):
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """Return the states of those of `ids` that exist. Accepts any number of IDs."""
 
-    async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
+    async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
         """Count an array's materialized tasks by state. Also return the highest index, or None if there are none."""
 
-    async def ended_before(
+    async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
-        """Return the IDs of purgeable tasks, and the next cursor. See core.effects.ReadOld."""
+        """Return the IDs of purgeable tasks, and the next cursor. See core.effects.ReadExpired."""
 
-    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+    async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
         """Return a page of the tasks with this retention mark, newest first, and the next cursor or None.
 
         Retained tasks are finished tasks that stay listed for a year instead of being purged.
@@ -122,17 +124,17 @@ class Store(Protocol):
     async def commit(self, commit: Commit) -> None:
         """Write a commit atomically and durably.
 
-        Raises NoRoom if nothing was written, and StoreError if the outcome is unknown. The same commit can be retried
-        after NoRoom or StoreUnavailable.
+        Raises DatabaseFull if nothing was written, and StoreError if the outcome is unknown. The same commit can be
+        retried after DatabaseFull or StoreUnavailable.
         """
 
-    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, our_term: Term | None) -> LeaderHeartbeat:
         """Read the leader's heartbeat, and also write one if `our_term` is the leading term. Shared databases only."""
 
     async def watch_for_hangs(self) -> None:
         """Detect a hung database and treat it as dead. Runs until cancelled."""
 
-    async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
+    async def ids_with_suffix(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Return up to `limit` IDs whose hex form (without hyphens) ends with `suffix`, newest first.
 
         Array tasks are excluded.

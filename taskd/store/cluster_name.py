@@ -23,30 +23,32 @@ from taskd.util.system.private_files import save_private
 FILE_NAME = "cluster-name"
 
 
-class StateOfOtherCluster(ConfigError):
+class ClusterMismatchError(ConfigError):
     """The state belongs to a different cluster."""
 
 
-def refuse_other_cluster(state_dir: Path, cluster: str) -> None:
+def check_cluster_name(state_dir: Path, cluster: str) -> None:
     """Raise ClusterMismatchError if any role's directory belongs to another cluster."""
     state_dir = state_dir.absolute()
     recorded = {state_dir / role: recorded_cluster(state_dir / role) for role in get_args(Role)}
-    others = [directory for directory, name in recorded.items() if name not in (None, cluster)]
-    if not others:
+    mismatched = [directory for directory, name in recorded.items() if name not in (None, cluster)]
+    if not mismatched:
         return
-    owner = recorded[others[0]]
+    owner = recorded[mismatched[0]]
     sudo = ["sudo"] if state_dir == Path(paths.SYSTEM.state) else []
-    move = " && ".join(shlex.join([*sudo, "mv", str(directory), _unused_name(directory)]) for directory in others)
-    forget = shlex.join([*sudo, "rm", *(str(directory / FILE_NAME) for directory in others)])
-    raise StateOfOtherCluster(
+    move_command = " && ".join(
+        shlex.join([*sudo, "mv", str(directory), _unused_path(directory)]) for directory in mismatched
+    )
+    remove_command = shlex.join([*sudo, "rm", *(str(directory / FILE_NAME) for directory in mismatched)])
+    raise ClusterMismatchError(
         f"the state in {state_dir} belongs to the cluster {owner!r}, not to {cluster!r}",
         field="node.cluster",
         advice=f"to stay in {owner!r}, specify that name in --cluster, TASKD_NODE_CLUSTER or [node] cluster.\n"
         f"To run {cluster!r} as well, pass a different --state-dir to `taskd start`.\n"
         f"To move this machine to {cluster!r} without its tasks, results and schedules, "
-        f"stop its daemons, run this, and try again:\n  {move}\n"
+        f"stop its daemons, run this, and try again:\n  {move_command}\n"
         "To rename the whole cluster and keep everything, stop the daemons of all its machines, "
-        f"run this, and try again:\n  {forget}",
+        f"run this, and try again:\n  {remove_command}",
     )
 
 
@@ -66,7 +68,7 @@ def record_cluster(directory: Path, cluster: str) -> None:
     save_private(directory / FILE_NAME, cluster, force=True)
 
 
-def _unused_name(directory: Path) -> str:
+def _unused_path(directory: Path) -> str:
     """Return an unused path to suggest moving this directory to."""
     names = (f"{directory}.other-cluster-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

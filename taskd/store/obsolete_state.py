@@ -15,7 +15,7 @@ from typing import get_args
 import msgspec
 
 from taskd.protocol.messages import Role
-from taskd.store.migrations import obsolete_format
+from taskd.store.migrations import obsolete_format_error
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS
 from taskd.util.system import paths
 
@@ -27,7 +27,7 @@ _USER_VERSION_FIELD = slice(60, 64)
 _APPLICATION_ID_FIELD = slice(68, 72)
 
 
-def refuse_obsolete_state(state_dir: Path) -> None:
+def check_state_format(state_dir: Path) -> None:
     """Raise ObsoleteFormat if any role's directory is obsolete. Files outside them, such as a key, are ignored.
 
     Corrupt or unreadable files are left to the code that opens them.
@@ -36,8 +36,8 @@ def refuse_obsolete_state(state_dir: Path) -> None:
     obsolete = [state_dir / role for role in get_args(Role) if _is_obsolete(state_dir / role)]
     if obsolete:
         sudo = ["sudo"] if state_dir == Path(paths.SYSTEM.state) else []
-        moves = [shlex.join([*sudo, "mv", str(directory), _unused_name(directory)]) for directory in obsolete]
-        raise obsolete_format(
+        moves = [shlex.join([*sudo, "mv", str(directory), _unused_path(directory)]) for directory in obsolete]
+        raise obsolete_format_error(
             f"the state in {state_dir}",
             "to continue without its tasks, results and schedules, stop any daemon that uses it, "
             f"run this, and try again:\n  {' && '.join(moves)}",
@@ -46,9 +46,9 @@ def refuse_obsolete_state(state_dir: Path) -> None:
 
 def _is_obsolete(directory: Path) -> bool:
     return (
-        _is_obsolete_identity(_head(directory / paths.IDENTITY_NAME))
-        or _is_obsolete_database(_head(directory / "taskd.db"))
-        or _head(directory / "journal").startswith(_OBSOLETE_JOURNAL_MAGIC)
+        _is_obsolete_identity(_read_head(directory / paths.IDENTITY_NAME))
+        or _is_obsolete_database(_read_head(directory / "taskd.db"))
+        or _read_head(directory / "journal").startswith(_OBSOLETE_JOURNAL_MAGIC)
     )
 
 
@@ -65,7 +65,7 @@ def _is_obsolete_database(header: bytes) -> bool:
     return MIGRATIONS.is_obsolete(int.from_bytes(header[_USER_VERSION_FIELD]))
 
 
-def _head(path: Path) -> bytes:
+def _read_head(path: Path) -> bytes:
     """Return the first bytes of a regular file, or b"" if it is missing or unreadable."""
     if not os.path.isfile(path):
         return b""
@@ -76,7 +76,7 @@ def _head(path: Path) -> bytes:
         return b""
 
 
-def _unused_name(directory: Path) -> str:
+def _unused_path(directory: Path) -> str:
     """Return an unused path to suggest moving this directory to."""
     names = (f"{directory}.obsolete-{number}" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))

@@ -5,19 +5,19 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
-from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of, list_position
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, is_array, is_array_task
+from taskd.core.tasks.history import RetainedRow
+from taskd.core.tasks.id_times import list_position, max_id_at
 from taskd.core.tasks.spec import NOTIFY
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
 
-TOP = b"\xff" * 17  # sorts after every ID
+ID_UPPER_BOUND = b"\xff" * 17  # sorts after every ID
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
-NOTABLE_COLUMNS = ", ".join(NotableRow.__struct_fields__)
+RETAINED_COLUMNS = ", ".join(RetainedRow.__struct_fields__)
 KEYED_SLICE_DIVISOR = 10  # Keyed slices are smaller, because they are reread if other tasks fill the page.
 # More than one row is needed: in a submitted list with dependencies, arrays can have higher IDs than the last task.
-LAST_OF_LIST = 10
+NEWEST_FIRST_PAGE_ROWS = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
 ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes generate IDs from their own clocks; see api/ids.py.
 FUTURE_ROWS = 200  # Tasks with a submission time in the future are skipped in steps of this size.
@@ -36,8 +36,8 @@ def has_labels(spec: bytes, labels: tuple[tuple[str, str], ...]) -> bool:
     """Whether the task with this spec has all these labels."""
     if not labels:
         return True
-    found = _decode_labels(spec).labels
-    return all(found.get(key) == value for key, value in labels)
+    spec_labels = _decode_labels(spec).labels
+    return all(spec_labels.get(key) == value for key, value in labels)
 
 
 def condition_pattern(prefix: bytes) -> bytes:
@@ -45,25 +45,25 @@ def condition_pattern(prefix: bytes) -> bytes:
     return b"\x93\xc4\x10" + prefix  # In msgpack, a Condition is a 3-element array that starts with a 16-byte ID.
 
 
-def range_of(array: bytes) -> tuple[bytes, bytes]:
+def id_range_of(array: bytes) -> tuple[bytes, bytes]:
     """Return the half-open ID range of this array's tasks, or of all tasks if `array` is empty."""
-    return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
+    return (array_task_id(array, 0), array_task_id(array, ARRAY_INDEX_MAX) + b"\0") if array else (b"", ID_UPPER_BOUND)
 
 
-def skip_array_entries(end: bytes) -> bytes:
+def skip_array_tasks(end: bytes) -> bytes:
     """If a descending search cursor is on an array task, move it past the rest of that array's tasks.
 
     Used by searches that exclude array tasks, because an array can have a million of them.
     """
-    return entry_id(end, 0) if end and is_entry(end) else end
+    return array_task_id(end, 0) if end and is_array_task(end) else end
 
 
-async def page_of(store: Store, query: Query) -> list[TaskRow]:
+async def read_full_page(store: Store, query: Query) -> list[TaskRow]:
     """Repeat `store.scan` until `query.limit` tasks are found or the search ends. This implements `Store.list`."""
     rows, before = await store.scan(query)
     while len(rows) < query.limit and before is not None:
-        left = query.limit - len(rows)
-        more, before = await store.scan(msgspec.structs.replace(query, before=before, limit=left))
+        remaining = query.limit - len(rows)
+        more, before = await store.scan(msgspec.structs.replace(query, before=before, limit=remaining))
         rows += more
     return rows
 
@@ -84,19 +84,21 @@ def merge_slices(
     return rows, cursor
 
 
-async def newest_of(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
+async def find_newest(store: Store, owner: str, now_utc: float, *, only_arrays: bool) -> bytes | None:
     """Return the ID of the task or array that this owner submitted last. This implements `Store.newest`."""
     latest_utc = now_utc + CLOCK_AHEAD_S_MAX
-    before = last_id_of(now_utc + ID_AHEAD_S_MAX)
-    query = Query(owners=(owner,), limit=LAST_OF_LIST, only_arrays=only_arrays, before=before, by_position=True)
+    before = max_id_at(now_utc + ID_AHEAD_S_MAX)
+    query = Query(
+        owners=(owner,), limit=NEWEST_FIRST_PAGE_ROWS, only_arrays=only_arrays, before=before, by_position=True
+    )
     while page := await store.list(query):
-        rows = [row for row in page if not _is_made_by_taskd(row.id, row.type) and row.submitted_s <= latest_utc]
+        rows = [row for row in page if not _is_internal_task(row.id, row.type) and row.submitted_s <= latest_utc]
         if rows:
             return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id
         query = msgspec.structs.replace(query, before=list_position(page[-1]), limit=FUTURE_ROWS)
     return None
 
 
-def _is_made_by_taskd(task_id: bytes, task_type: str) -> bool:
+def _is_internal_task(task_id: bytes, task_type: str) -> bool:
     """Whether a task is a notification or a `taskd doctor` test task, which never counts as "my last task"."""
     return task_type == NOTIFY or task_id.startswith(DOCTOR_ID_START)

@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, Attempt, decode_record, decode_report
+from taskd.core.tasks.spec import MILLI_PER_UNIT, NOTIFY, Attempt, decode_record, decode_report
 
 SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 
@@ -72,33 +72,33 @@ class UsageSlice(Struct, frozen=True):
     """The usage sums of one slice of tasks."""
 
     groups: dict[str | int, UsageSums]  # by user name, queue name, or worker node ID
-    first_end_utc: float | None  # earliest among these tasks, including those outside the query
+    first_finished_utc: float | None  # earliest among these tasks, including those outside the query
     last_id: bytes | None  # cursor for the next slice; None if there are no more tasks
 
 
-class _Reservation(Struct, gc=False):
+class _ResourceRequest(Struct, gc=False):
     """The fields of a TaskSpec that are needed here."""
 
     resources: dict[str, int] = {}
     exclusive: bool = False
 
 
-_decode_reservation = msgspec.msgpack.Decoder(_Reservation).decode
+_decode_reservation = msgspec.msgpack.Decoder(_ResourceRequest).decode
 
 
-def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
+def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
     """Sum the usage of rows sorted by ID, stopping after SLICE_BYTES.
 
     Raises msgspec.DecodeError if a row is corrupt.
     """
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
-    first_end_utc: float | None = None
+    first_finished_utc: float | None = None
     last_id: bytes | None = None
     size_bytes = 0
     for task_id, owner, queue, type, finished_s, spec, record in rows:
         last_id = task_id
-        if finished_s and (first_end_utc is None or finished_s < first_end_utc):
-            first_end_utc = finished_s
+        if finished_s and (first_finished_utc is None or finished_s < first_finished_utc):
+            first_finished_utc = finished_s
         if spec is None or record is None or type == NOTIFY:
             continue
         reservation = _decode_reservation(spec)
@@ -107,7 +107,7 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         for attempt in decode_record(record).attempts:
             # An attempt with no end time counts until its task finished, or else until the end of the period.
             ended_utc = attempt.ended_utc or finished_s or query.until_utc
-            if 0 < attempt.started_utc < query.until_utc and ended_utc >= query.since_utc and attempt.has_begun:
+            if 0 < attempt.started_utc < query.until_utc and ended_utc >= query.since_utc and attempt.has_launched:
                 sums = groups[attempt.worker if query.by == "machine" else name]
                 seconds = max(0.0, min(ended_utc, query.until_utc) - max(attempt.started_utc, query.since_utc))
                 sums.attempts += 1
@@ -118,11 +118,11 @@ def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
         size_bytes += len(spec) + len(record)
         if size_bytes >= SLICE_BYTES:
             break
-    return UsageSlice(dict(groups), first_end_utc, last_id)
+    return UsageSlice(dict(groups), first_finished_utc, last_id)
 
 
 def _add_reserved(
-    sums: UsageSums, reservation: _Reservation, type: str, worker: WorkerSize | None, seconds: float
+    sums: UsageSums, reservation: _ResourceRequest, type: str, worker: WorkerSize | None, seconds: float
 ) -> None:
     """Add the CPUs, GPUs and memory that the leader reserved for an attempt, multiplied by `seconds`.
 
@@ -131,8 +131,8 @@ def _add_reserved(
     scheduler/leader/worker_registry.py.
     """
     resources = reservation.resources
-    cpus = resources.get("cpus", 0) / THOUSANDTHS_PER_UNIT
-    gpus = resources.get("gpus", 0) / THOUSANDTHS_PER_UNIT
+    cpus = resources.get("cpus", 0) / MILLI_PER_UNIT
+    gpus = resources.get("gpus", 0) / MILLI_PER_UNIT
     if reservation.exclusive or not cpus:
         if worker is None:
             worker = ASSUMED_SIZE
@@ -146,7 +146,7 @@ def _add_reserved(
             cpus = worker.cpus_per_slot / worker.concurrency.get(type, 1)
     sums.cpu_reserved_s += cpus * seconds
     sums.gpu_reserved_s += gpus * seconds
-    sums.memory_reserved_byte_s += resources.get("memory", 0) / THOUSANDTHS_PER_UNIT * seconds
+    sums.memory_reserved_byte_s += resources.get("memory", 0) / MILLI_PER_UNIT * seconds
 
 
 def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:

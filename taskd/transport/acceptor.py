@@ -13,19 +13,19 @@ import socket
 import struct
 from collections.abc import Callable
 
-from taskd.transport.connection import monotonic, plain_host
+from taskd.transport.connection import monotonic, strip_ipv4_mapping
 from taskd.transport.token_bucket import TokenBucket
 
 BACKLOG = 1024
 # Kept small, because a client that submits tasks during a flood has to wait for several event loop iterations.
-ACCEPTS_A_TURN = 8
+ACCEPTS_PER_ITERATION = 8
 ACCEPTS_PER_S = 4000.0  # Rejecting one connection takes about 20 µs.
 ACCEPTS_BURST = 400.0
 PAUSE_S = 0.005  # Pause when ACCEPTS_PER_S is exceeded.
-TROUBLE_PAUSE_S = 0.5  # Pause when this process is out of file descriptors or memory.
+EXHAUSTED_PAUSE_S = 0.5  # Pause when this process is out of file descriptors or memory.
 # SO_LINGER: closing sends a reset, so that the kernel keeps no state for the connection.
 _RESET = struct.pack("ii", 1, 0)
-_TROUBLES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Acceptor:
@@ -39,14 +39,14 @@ class Acceptor:
         self,
         listener: socket.socket,
         admit: Callable[[str, str], bool],
-        take: Callable[[socket.socket], None],
-        trouble: Callable[[OSError], None],
+        on_accepted: Callable[[socket.socket], None],
+        on_error: Callable[[OSError], None],
     ) -> None:
         listener.setblocking(False)
         self._listener = listener
         self._admit = admit
-        self._on_accepted = take
-        self._on_error = trouble
+        self._on_accepted = on_accepted
+        self._on_error = on_error
         self._loop = asyncio.get_running_loop()
         self._bucket = TokenBucket(ACCEPTS_PER_S, ACCEPTS_BURST, monotonic())
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -62,7 +62,7 @@ class Acceptor:
 
     def _on_readable(self) -> None:
         """Accept a few pending connections. Pause if they arrive too fast or this process is out of resources."""
-        for _ in range(ACCEPTS_A_TURN):
+        for _ in range(ACCEPTS_PER_ITERATION):
             if not self._bucket.take(monotonic()):
                 self._pause(PAUSE_S)
                 return
@@ -71,15 +71,15 @@ class Acceptor:
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:  # Usually an error of a connection that is already gone.
-                if error.errno in _TROUBLES:
+                if error.errno in _EXHAUSTION_ERRNOS:
                     self._on_error(error)
-                    self._pause(TROUBLE_PAUSE_S)
+                    self._pause(EXHAUSTED_PAUSE_S)
                     return
                 continue
-            if self._admit(plain_host(address[0]), str(address[1])):
+            if self._admit(strip_ipv4_mapping(address[0]), str(address[1])):
                 self._on_accepted(accepted)
             else:
-                reset(accepted)
+                reset_connection(accepted)
 
     def _pause(self, pause_s: float) -> None:
         self._loop.remove_reader(self._listener.fileno())
@@ -90,14 +90,14 @@ class Acceptor:
         self._loop.add_reader(self._listener.fileno(), self._on_readable)
 
 
-def reset(connection: socket.socket) -> None:
+def reset_connection(connection: socket.socket) -> None:
     """Close a connection immediately with a TCP reset."""
     with contextlib.suppress(OSError):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
     connection.close()
 
 
-def listener(host: str, port: int) -> socket.socket:
+def create_listener(host: str, port: int) -> socket.socket:
     """Create a listening socket. Raises OSError.
 
     With an empty host, it listens on all addresses, dual-stack if the machine supports that.

@@ -14,12 +14,12 @@ from math import inf
 
 from msgspec import Struct
 
-UNMET_MAX = 64  # Nodes that were announced but never connected.
-MET_MAX = 1000
+UNVERIFIED_MAX = 64  # Nodes that were announced but never connected.
+VERIFIED_MAX = 1000
 NAMES_MAX = 4  # Announcements kept per node ID.
 ADDRESSES_MAX = 16  # Addresses kept per announcement.
-MET_KEPT_S = 86_400.0  # How long after its last connection a node's address is still dialed on restart.
-MET_S = 600.0  # How long after its last connection a node is dialed, even without an announcement.
+PERSIST_VERIFIED_S = 86_400.0  # How long after its last connection a node's address is still dialed on restart.
+REDIAL_VERIFIED_S = 600.0  # How long after its last connection a node is dialed, even without an announcement.
 
 
 class _AnnouncedAddresses(Struct):
@@ -31,90 +31,94 @@ class _Hint(Struct):
     """Address information for one node ID."""
 
     announcements: dict[str, _AnnouncedAddresses] = {}  # by announcement name, oldest first
-    met_at: float | None = None
-    met_name: str = ""  # the name under which this node announces itself
-    met_where: str = ""
+    last_connected_at: float | None = None
+    verified_name: str = ""  # the name under which this node announces itself
+    verified_address: str = ""
 
-    def since_met_s(self, now: float) -> float:
+    def since_connected_s(self, now: float) -> float:
         """Return the time since the node was last connected, or inf if it never was."""
-        return inf if self.met_at is None else now - self.met_at
+        return inf if self.last_connected_at is None else now - self.last_connected_at
 
 
 class AddressBook:
     """The possible addresses of each node."""
 
     def __init__(self) -> None:
-        self._met: OrderedDict[int, _Hint] = OrderedDict()
-        self._unmet: OrderedDict[int, _Hint] = OrderedDict()
+        self._verified: OrderedDict[int, _Hint] = OrderedDict()
+        self._unverified: OrderedDict[int, _Hint] = OrderedDict()
 
     def add(self, node_id: int, name: str, addresses: Sequence[str], until: float = inf) -> int | None:
         """Add an announcement. Return the ID of the oldest unverified node if it had to be evicted."""
         dropped: int | None = None
-        hint = self._met.get(node_id)
+        hint = self._verified.get(node_id)
         if hint is None:
-            hint = self._unmet.pop(node_id, None) or _Hint()
-            self._unmet[node_id] = hint
-            if len(self._unmet) > UNMET_MAX:
-                dropped, _ = self._unmet.popitem(last=False)
+            hint = self._unverified.pop(node_id, None) or _Hint()
+            self._unverified[node_id] = hint
+            if len(self._unverified) > UNVERIFIED_MAX:
+                dropped, _ = self._unverified.popitem(last=False)
         hint.announcements.pop(name, None)
         hint.announcements[name] = _AnnouncedAddresses(tuple(addresses[:ADDRESSES_MAX]), until)
         if len(hint.announcements) > NAMES_MAX:
             # Drop the oldest announcement, but never the one under the node's verified name.
-            del hint.announcements[next(other for other in hint.announcements if other != hint.met_name)]
+            del hint.announcements[next(other for other in hint.announcements if other != hint.verified_name)]
         return dropped
 
     def remove(self, node_id: int, name: str) -> None:
         """Remove an announcement. Like announcements, removals are not authenticated."""
-        hint = self._met.get(node_id) or self._unmet.get(node_id)
+        hint = self._verified.get(node_id) or self._unverified.get(node_id)
         if hint is not None:
             hint.announcements.pop(name, None)
             if not hint.announcements:
-                self._unmet.pop(node_id, None)
+                self._unverified.pop(node_id, None)
 
     def on_reached(self, node_id: int, name: str, address: str, now: float) -> None:
         """Record that we reached the node at this address. `name` is the name under which it announces itself."""
-        hint = self._met.pop(node_id, None) or self._unmet.pop(node_id, None) or _Hint()
-        self._met[node_id] = hint
-        hint.met_at = now
-        hint.met_name = name
-        hint.met_where = address
-        if len(self._met) > MET_MAX:
-            self._met.popitem(last=False)
+        hint = self._verified.pop(node_id, None) or self._unverified.pop(node_id, None) or _Hint()
+        self._verified[node_id] = hint
+        hint.last_connected_at = now
+        hint.verified_name = name
+        hint.verified_address = address
+        if len(self._verified) > VERIFIED_MAX:
+            self._verified.popitem(last=False)
 
-    def on_version_refused(self, node_id: int, address: str, now: float) -> None:
+    def on_version_mismatch(self, node_id: int, address: str, now: float) -> None:
         """Record that the node was reached at this address but runs a different version. It counts as verified."""
-        hint = self._met.get(node_id)
-        self.on_reached(node_id, hint.met_name if hint is not None else "", address, now)
+        hint = self._verified.get(node_id)
+        self.on_reached(node_id, hint.verified_name if hint is not None else "", address, now)
 
     def on_disconnected(self, node_id: int, now: float) -> None:
-        hint = self._met.get(node_id)
+        hint = self._verified.get(node_id)
         if hint is not None:
-            hint.met_at = now
+            hint.last_connected_at = now
 
-    def where_met(self, now: float) -> dict[int, str]:
+    def recent_addresses(self, now: float) -> dict[int, str]:
         """Return the address of each node that was connected within the last day."""
-        return {node_id: hint.met_where for node_id, hint in self._met.items() if hint.since_met_s(now) < MET_KEPT_S}
+        return {
+            node_id: hint.verified_address
+            for node_id, hint in self._verified.items()
+            if hint.since_connected_s(now) < PERSIST_VERIFIED_S
+        }
 
-    def is_met(self, node_id: int) -> bool:
+    def is_verified(self, node_id: int) -> bool:
         """Whether this node was ever reached."""
-        return node_id in self._met
+        return node_id in self._verified
 
     def addresses(self, node_id: int, now: float) -> tuple[str, ...]:
         """Return the addresses to dial for a node, or () if dialing should stop.
 
         The verified address comes first, then those in the node's own announcement, then those in other announcements.
         """
-        hint = self._met.get(node_id) or self._unmet.get(node_id)
+        hint = self._verified.get(node_id) or self._unverified.get(node_id)
         if hint is None:
             return ()
         hint.announcements = {
             name: announced for name, announced in hint.announcements.items() if announced.until >= now
         }
-        if not hint.announcements and hint.since_met_s(now) > MET_S:
+        if not hint.announcements and hint.since_connected_s(now) > REDIAL_VERIFIED_S:
             return ()
-        found = [hint.met_where] if hint.met_where else []
-        if hint.met_name in hint.announcements:
-            found += hint.announcements[hint.met_name].addresses
+        candidates = [hint.verified_address] if hint.verified_address else []
+        if hint.verified_name in hint.announcements:
+            candidates += hint.announcements[hint.verified_name].addresses
         for announced in reversed(hint.announcements.values()):
-            found += announced.addresses
-        return tuple(dict.fromkeys(found))
+            candidates += announced.addresses
+        return tuple(dict.fromkeys(candidates))

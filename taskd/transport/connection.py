@@ -14,10 +14,10 @@ from typing import Protocol, cast
 from taskd.errors import ProtocolError, Refused
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
-from taskd.protocol.session import Mismatch, PeerSession, Standing, State
+from taskd.protocol.session import LeadershipStatus, Mismatch, PeerSession, State
 from taskd.transport.dial_errors import DialErrors
 from taskd.transport.handshake_limits import source_of
-from taskd.transport.keyring import KeyRefused, KeyRing, server_name
+from taskd.transport.keyring import KeyRejected, KeyRing, server_name
 from taskd.util.formats.problem import Problem
 
 # Sent in plaintext before TLS starts, along with the public fingerprints of the accepted keys. The banner helps detect
@@ -26,9 +26,9 @@ from taskd.util.formats.problem import Problem
 BANNER = b"taskd1 "
 BANNER_BYTES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
-CLOSE_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
 GOODBYE_CHARS_MAX = 1000
-STEP_S = 0.01  # After this long on one peer's messages, the rest waits for the next event loop iteration.
+PROCESSING_BUDGET_S = 0.01  # After this long on one peer's messages, the rest waits for the next event loop iteration.
 BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
 BUFFERED_BYTES_HIGH = 1 << 20  # Relayed call bodies wait while more than this is unsent.
 _UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason when a client requests a key that is not in the keyring.
@@ -39,7 +39,7 @@ _KEY_REASONS = {
     _UNKNOWN_KEY_NAME: "asks for a cluster key that is not ours",
 }
 # This does not indicate a different key: the banner or the server name would have shown that.
-_BROKE_OFF = "aborted the handshake"
+_HANDSHAKE_ABORTED = "aborted the handshake"
 
 
 class MeshContext(Protocol):
@@ -51,14 +51,14 @@ class MeshContext(Protocol):
     heartbeat_s: float
     peer_timeout_s: float
     dial_errors: DialErrors
-    standing: Callable[[], Standing]
+    standing: Callable[[], LeadershipStatus]
 
     @property
     def ring(self) -> KeyRing: ...
 
     def connection_open(self, connection: Connection) -> None: ...
     def connection_received(self, connection: Connection, messages: list[Message]) -> None: ...
-    def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None: ...
+    def connection_lost(self, connection: Connection, reason: str, is_rejection: bool) -> None: ...
     def new_connection(self) -> Connection: ...
     def track_half_open(self, connection: Connection) -> None: ...
     def connection_to(self, target: int | str) -> Connection | None: ...
@@ -73,8 +73,8 @@ def monotonic() -> float:
 class Connection(asyncio.Protocol):
     """An inbound or outbound peer connection."""
 
-    def __init__(self, mesh: MeshContext, is_dialled: bool) -> None:
-        self.is_dialled = is_dialled
+    def __init__(self, mesh: MeshContext, is_outbound: bool) -> None:
+        self.is_outbound = is_outbound
         self.address = ""
         self.host = ""  # IP address of the peer
         self.session: PeerSession | None = None
@@ -83,9 +83,9 @@ class Connection(asyncio.Protocol):
         self.files_port = 0  # if the peer is a scheduler and reported one
         self.newest_fingerprint = ""  # of the peer's newest key, if reported
         self.problems: tuple[Problem, ...] = ()  # as reported by the peer
-        self.heard_at = 0.0
-        self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.last_received_at = 0.0
+        self.hello_received: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._mesh = mesh
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -93,9 +93,9 @@ class Connection(asyncio.Protocol):
         self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
         self._is_encrypted = False
         self._has_other_key = False
-        self.blames_key = False  # whether it was closed because of a cluster key error
+        self.is_key_error = False  # whether it was closed because of a cluster key error
         self._frames: list[bytes] = []
-        self._flush_is_due = False
+        self._is_flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._is_paused = False
@@ -128,9 +128,9 @@ class Connection(asyncio.Protocol):
             return
         self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
-        self.address = address_text(peer[0], peer[1]) if peer else "?"
-        self.host = plain_host(peer[0]) if peer else ""
-        if not self.is_dialled:
+        self.address = format_address(peer[0], peer[1]) if peer else "?"
+        self.host = strip_ipv4_mapping(peer[0]) if peer else ""
+        if not self.is_outbound:
             self._transport.pause_reading()  # Reading resumes when the TLS handshake starts.
 
     async def secure(self) -> None:
@@ -148,27 +148,27 @@ class Connection(asyncio.Protocol):
                     self._transport,
                     self,
                     context,
-                    server_side=not self.is_dialled,
+                    server_side=not self.is_outbound,
                     server_hostname=name,
                     ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
                 )
             tls = transport.get_extra_info("ssl_object") if transport is not None else None
             if transport is None or tls is None:  # uvloop returns None if the connection has just closed.
-                raise Refused(_BROKE_OFF)
+                raise Refused(_HANDSHAKE_ABORTED)
             self._transport = transport
             transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
             credentials = self._mesh.ring.credentials_of(tls.context)
             node_id, roles, self.key_role = credentials.identify(tls.getpeercert(True))
             self.fingerprint = credentials.fingerprint
         except TimeoutError:
-            self.close("did not finish the handshake in time", is_refusal=True)
+            self.close("did not finish the handshake in time", is_rejection=True)
         except ssl.SSLError as error:
             self._has_other_key |= error.reason == _UNKNOWN_KEY_NAME
-            self.close(_tls_reason(error), is_refusal=True, blames_key=error.reason in _KEY_REASONS)
+            self.close(_tls_reason(error), is_rejection=True, is_key_error=error.reason in _KEY_REASONS)
         except (ProtocolError, Refused) as error:
-            self.close(error.message, is_refusal=True, blames_key=isinstance(error, KeyRefused))
+            self.close(error.message, is_rejection=True, is_key_error=isinstance(error, KeyRejected))
         except OSError:
-            self.close(_BROKE_OFF, is_refusal=True)
+            self.close(_HANDSHAKE_ABORTED, is_rejection=True)
         else:
             mesh = self._mesh
             self.session = PeerSession(
@@ -180,7 +180,7 @@ class Connection(asyncio.Protocol):
                 utc=time.time,
                 heartbeat_s=mesh.heartbeat_s,
                 timeout_s=mesh.peer_timeout_s,
-                standing=mesh.standing,
+                leadership_status=mesh.standing,
             )
             early = bytes(self._early_data)
             self._early_data = bytearray()
@@ -192,7 +192,7 @@ class Connection(asyncio.Protocol):
         Raises Refused.
         """
         ring = self._mesh.ring
-        if self.is_dialled:
+        if self.is_outbound:
             offered = await self._banner
             try:
                 credentials = ring.credentials_to_dial(offered)
@@ -214,26 +214,26 @@ class Connection(asyncio.Protocol):
             return
         self._early_data += data
         if not self._is_encrypted:
-            self._receive_plain()
+            self._receive_plaintext()
         elif len(self._early_data) > BUFFERED_BYTES_HIGH:
-            self.close("sent too much data before its hello", is_refusal=True)
+            self.close("sent too much data before its hello", is_rejection=True)
 
-    def _receive_plain(self) -> None:
+    def _receive_plaintext(self) -> None:
         """Before TLS, accept only the banner.
 
         Any extra bytes could have been injected by a man in the middle, and must never be treated as coming from the
         peer.
         """
-        if not self.is_dialled or self._banner.done():
-            self.close("sent unexpected data before the TLS handshake", is_refusal=True)
+        if not self.is_outbound or self._banner.done():
+            self.close("sent unexpected data before the TLS handshake", is_rejection=True)
         elif not (self._early_data.startswith(BANNER) or BANNER.startswith(self._early_data)):
-            self.close("is not a taskd scheduler", is_refusal=True)
+            self.close("is not a taskd scheduler", is_rejection=True)
         elif self._early_data.endswith(b"\n"):
             offered = self._early_data[len(BANNER) : -1].decode(errors="replace").split(",")
             self._early_data.clear()
             self._banner.set_result(tuple(offered))
         elif b"\n" in self._early_data or len(self._early_data) > BANNER_BYTES_MAX:
-            self.close("sent unexpected data before the TLS handshake", is_refusal=True)
+            self.close("sent unexpected data before the TLS handshake", is_rejection=True)
 
     def _receive(self, data: bytes) -> None:
         """Feed decrypted bytes to the session, and notify the mesh of a completed hello and of any messages.
@@ -243,43 +243,44 @@ class Connection(asyncio.Protocol):
         session = self.session
         assert session is not None
         was_open = session.state is State.OPEN
-        self.heard_at = monotonic()
+        self.last_received_at = monotonic()
         try:
-            messages = session.receive(data, self.heard_at) if data else []
+            messages = session.receive(data, self.last_received_at) if data else []
         except (ProtocolError, Refused) as error:
-            self._refuse(error.message, is_itself=session.is_itself)
+            self._reject(error.message, is_itself=session.is_self)
             return
         if session.read_pause_s > 0:
             self._pause_reading(session.read_pause_s)
         self._send_session_frames()
         if not was_open and session.peer is not None:
-            self.heard_at = monotonic()
-            if not self.greeted.done():
-                self.greeted.set_result(None)
+            self.last_received_at = monotonic()
+            if not self.hello_received.done():
+                self.hello_received.set_result(None)
             self._mesh.connection_open(self)
         if messages and not self._is_closed:
             self._mesh.connection_received(self, messages)
-            if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this iteration.
+            # Uvloop would read up to 8 MB in this iteration.
+            if monotonic() - self.last_received_at > PROCESSING_BUDGET_S:
                 self._pause_reading(0.0)
         if session.goodbye is not None:
             self.close(session.goodbye)
 
-    def _refuse(self, reason: str, *, is_itself: bool) -> None:
+    def _reject(self, reason: str, *, is_itself: bool) -> None:
         """Close the connection to a peer that the session has rejected."""
         self._send_session_frames()  # Our hello, if still unsent, lets the peer detect the same mismatch.
         # Dialing ourselves is not a rejection: a taskd.toml shared by all machines also lists this one.
-        is_refusal = not is_itself
-        if is_refusal:  # The peer has a key for this cluster, so it may be told the reason.
+        is_rejection = not is_itself
+        if is_rejection:  # The peer has a key for this cluster, so it may be told the reason.
             self._queue(encode(Goodbye(f"refused: {reason}"[:GOODBYE_CHARS_MAX])))
         self._flush()
-        self.close(reason, is_refusal)
+        self.close(reason, is_rejection)
 
-    def _pause_reading(self, rest_s: float) -> None:
+    def _pause_reading(self, pause_s: float) -> None:
         """Stop reading for a while, so that a flood from one peer does not slow down the others."""
         transport = self._transport
         if transport is not None and transport.is_reading():
             transport.pause_reading()
-            self._loop.call_later(rest_s, self._resume_reading)
+            self._loop.call_later(pause_s, self._resume_reading)
 
     def _resume_reading(self) -> None:
         if not self._is_closed and self._transport is not None:
@@ -288,7 +289,7 @@ class Connection(asyncio.Protocol):
     def _send_session_frames(self) -> None:
         """Queue the session's control frames (hello, ping, pong), and set the timer for its next deadline."""
         assert self.session is not None
-        for frame in self.session.to_send():
+        for frame in self.session.take_outgoing():
             self._queue(frame)
         self._set_timer()
 
@@ -330,12 +331,12 @@ class Connection(asyncio.Protocol):
         try:
             frame = encode(message)
         except ProtocolError as error:
-            self.close(str(error), is_refusal=True)
+            self.close(str(error), is_rejection=True)
         else:
             self._queue(frame)
 
     def probe(self) -> int:
-        """Send a ping, and return its number, which `session.last_answered_ping` reaches when the peer replies."""
+        """Send a ping, and return its number, which `session.last_acked_ping` reaches when the peer replies."""
         assert self.session is not None
         number = self.session.probe(monotonic())
         self._send_session_frames()
@@ -343,13 +344,13 @@ class Connection(asyncio.Protocol):
 
     def _queue(self, frame: bytes) -> None:
         self._frames.append(frame)
-        if not self._flush_is_due:
-            self._flush_is_due = True
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Send all queued frames in one write. Close the connection if the peer has fallen too far behind."""
-        self._flush_is_due = False
+        self._is_flush_scheduled = False
         if not self._frames or self._transport is None or self._is_closed:
             return
         frames = self._frames
@@ -391,20 +392,20 @@ class Connection(asyncio.Protocol):
             self._flush()
         self.close(reason)
 
-    def close(self, reason: str, is_refusal: bool = False, *, blames_key: bool = False) -> None:
+    def close(self, reason: str, is_rejection: bool = False, *, is_key_error: bool = False) -> None:
         """Close immediately. The mesh is notified only once, with the first reason."""
         if self._is_closed:
             return
         # Report the key mismatch regardless of how the scheduler ended the handshake.
-        if self.is_dialled and self.mismatch == "other_key":
+        if self.is_outbound and self.mismatch == "other_key":
             reason = "has another cluster key"
-            is_refusal = True
-            blames_key = True
+            is_rejection = True
+            is_key_error = True
         self._is_closed = True
-        self.blames_key = blames_key
+        self.is_key_error = is_key_error
         if self._timer is not None:
             self._timer.cancel()
-        self._give_up_banner(reason)
+        self._fail_banner_wait(reason)
         self.resume_writing()
         if self._transport is not None:
             if self.session is None:
@@ -412,17 +413,17 @@ class Connection(asyncio.Protocol):
             else:
                 self._transport.close()
                 # A peer that does not read must not keep the connection open.
-                self._loop.call_later(CLOSE_S, self._transport.abort)
-        self._mesh.connection_lost(self, reason, is_refusal)
-        if not self.ended.done():
-            self.ended.set_result(None)
+                self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
+        self._mesh.connection_lost(self, reason, is_rejection)
+        if not self.closed.done():
+            self.closed.set_result(None)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Called by the event loop."""
-        self._give_up_banner("closed the connection")
+        self._fail_banner_wait("closed the connection")
         self.close(str(error) if error else "the connection was closed")
 
-    def _give_up_banner(self, reason: str) -> None:
+    def _fail_banner_wait(self, reason: str) -> None:
         """Fail a handshake that is still waiting for the peer's banner."""
         if not self._banner.done():
             self._banner.set_exception(Refused(reason))
@@ -432,7 +433,7 @@ class Connection(asyncio.Protocol):
 def _tls_reason(error: ssl.SSLError) -> str:
     """Return a human-readable reason for a failed handshake."""
     reason = error.reason or str(error)
-    words: dict[str, str] = {
+    messages: dict[str, str] = {
         **_KEY_REASONS,
         "PEER_DID_NOT_RETURN_A_CERTIFICATE": "presents no certificate",
         "TLSV13_ALERT_CERTIFICATE_REQUIRED": "requires a certificate",
@@ -440,15 +441,15 @@ def _tls_reason(error: ssl.SSLError) -> str:
         "WRONG_VERSION_NUMBER": "does not speak TLS",
         "HTTP_REQUEST": "speaks HTTP instead of TLS",
     }
-    return words.get(reason, f"failed the TLS handshake ({reason})")
+    return messages.get(reason, f"failed the TLS handshake ({reason})")
 
 
-def plain_host(host: str) -> str:
+def strip_ipv4_mapping(host: str) -> str:
     """Strip the prefix that an IPv4 address gets on an IPv6 socket."""
     return host.removeprefix("::ffff:")
 
 
-def address_text(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     """Format an address as HOST:PORT or [IPv6]:PORT, as in the settings."""
-    host = plain_host(host)
+    host = strip_ipv4_mapping(host)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

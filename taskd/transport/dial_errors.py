@@ -6,14 +6,14 @@ from enum import Enum, auto
 
 from msgspec import Struct
 
-REMEMBERED_S = 120.0
-REMEMBERED_MAX = 5  # Kept small, because any machine on the network can add an address.
+DIAL_ERROR_TTL_S = 120.0
+DIAL_ERRORS_MAX = 5  # Kept small, because any machine on the network can add an address.
 
 
 class DialCause(Enum):
     """Why a connection to a scheduler failed."""
 
-    NO_ANSWER = auto()
+    NO_RESPONSE = auto()
     NO_ADDRESS = auto()  # The name cannot be resolved.
     KEY = auto()  # The two sides have, or seem to have, different cluster keys.
     VERSION = auto()  # The two sides have different versions of the protocol.
@@ -39,10 +39,10 @@ class DialErrors:
         """
         self._by_address.pop(address, None)
         self._by_address[address] = _DialError(cause, problem, until)
-        if len(self._by_address) > REMEMBERED_MAX:
+        if len(self._by_address) > DIAL_ERRORS_MAX:
             del self._by_address[next(iter(self._by_address))]
 
-    def sentences(self, now: float) -> list[str]:
+    def messages(self, now: float) -> list[str]:
         """Return a message for each unexpired error."""
         return [f"{address} {it.problem}" for address, it in sorted(self._by_address.items()) if now < it.until]
 

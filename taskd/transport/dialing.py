@@ -13,7 +13,7 @@ from random import Random
 
 from taskd.transport.address_book import AddressBook
 from taskd.transport.connection import Connection, MeshContext, monotonic
-from taskd.transport.dial_errors import REMEMBERED_S, DialCause
+from taskd.transport.dial_errors import DIAL_ERROR_TTL_S, DialCause
 from taskd.transport.resolver import NotResolved, Resolver
 from taskd.transport.token_bucket import TokenBucket
 
@@ -21,15 +21,15 @@ DIAL_TIMEOUT_S = 3.0  # per IP address, after name resolution
 DIAL_STAGGER_S = 0.1  # Delay before the next address of the same node is tried in parallel.
 REDIAL_MIN_S = 0.05
 # For this long after losing a peer, redial often: a restarted node is back within seconds, and may have to lead soon.
-REDIAL_OFTEN_S = 10.0
-REDIAL_OFTEN_MAX_S = 0.3
+FAST_REDIAL_WINDOW_S = 10.0
+FAST_REDIAL_MAX_S = 0.3
 # Maximum backoff for a node that was never connected. It can be long, because a scheduler announces itself on startup
 # and is then dialed immediately.
-UNMET_REDIAL_MAX_S = 30.0
+UNVERIFIED_REDIAL_MAX_S = 30.0
 # Delay before redialing an address that led to this node itself. It may belong to another machine later.
-ITSELF_REDIAL_S = 60.0
-UNMET_PER_S = 10.0  # Attempts per second, shared by all nodes that were never connected.
-UNMET_BURST = 100.0
+SELF_REDIAL_S = 60.0
+UNVERIFIED_PER_S = 10.0  # Attempts per second, shared by all nodes that were never connected.
+UNVERIFIED_BURST = 100.0
 
 
 class Dialer:
@@ -41,9 +41,9 @@ class Dialer:
         self._redial_max_s = redial_max_s
         self._random = random
         self._resolver = Resolver()
-        self._unmet_dial_budget = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
-        self._own_addresses: set[int | str] = set()  # configured addresses that lead to this node
-        self._other_versions: set[str] = set()  # addresses that just led to a scheduler of another version
+        self._unverified_dial_budget = TokenBucket(UNVERIFIED_PER_S, UNVERIFIED_BURST, monotonic())
+        self._self_addresses: set[int | str] = set()  # configured addresses that lead to this node
+        self._version_mismatches: set[str] = set()  # addresses that just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
         self.started_at: dict[int | str, float] = {}  # when each target was first dialed, monotonic
         self._wake_events: dict[int | str, asyncio.Event] = {}
@@ -65,8 +65,8 @@ class Dialer:
         self.started_at[target] = monotonic()
         self._wake_events[target] = asyncio.Event()
         self._tried_events[target] = asyncio.Event()
-        task = self._tasks[target] = asyncio.get_running_loop().create_task(self._dial_for_ever(target))
-        task.add_done_callback(lambda task: self._forget(target, task))
+        task = self._tasks[target] = asyncio.get_running_loop().create_task(self._dial_forever(target))
+        task.add_done_callback(lambda task: self._remove_target(target, task))
 
     async def wait_until_tried(self) -> None:
         """Wait until each current target has responded or failed once."""
@@ -78,15 +78,15 @@ class Dialer:
         task = self._tasks.get(target)
         if task is not None:
             task.cancel()
-            self._forget(target, task)
+            self._remove_target(target, task)
 
-    def _forget(self, target: int | str, task: asyncio.Task[None]) -> None:
+    def _remove_target(self, target: int | str, task: asyncio.Task[None]) -> None:
         """Drop a target's state after its dial task ends, unless a newer task has replaced it."""
         if self._tasks.get(target) is task:
             del self._tasks[target], self._wake_events[target], self.started_at[target]
             self._tried_events.pop(target).set()
 
-    async def _dial_for_ever(self, target: int | str) -> None:
+    async def _dial_forever(self, target: int | str) -> None:
         """Keep one target connected: dial, wait for the connection to close, and redial with exponential backoff.
 
         The target is a node ID or an address from the settings. Returns when a node has no known addresses left.
@@ -106,48 +106,48 @@ class Dialer:
             if not addresses:
                 return
             connection = self._mesh.connection_to(target)
-            if connection is None and self._take_turn(target, now):
+            if connection is None and self._acquire_dial_permit(target, now):
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
             tried.set()
             if connection is not None:
-                await connection.ended
+                await connection.closed
                 wait_s = REDIAL_MIN_S
                 disconnected_at = monotonic()
                 if isinstance(target, int):
                     self._address_book.on_disconnected(target, disconnected_at)
-            elif target in self._own_addresses:
-                self._own_addresses.discard(target)
-                wait_s = ITSELF_REDIAL_S
+            elif target in self._self_addresses:
+                self._self_addresses.discard(target)
+                wait_s = SELF_REDIAL_S
             else:
-                if self._has_met_other_version(addresses):
+                if self._take_version_mismatch(addresses):
                     disconnected_at = monotonic()
                 wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - disconnected_at))
 
-    def _take_turn(self, target: int | str, now: float) -> bool:
+    def _acquire_dial_permit(self, target: int | str, now: float) -> bool:
         """Return whether to dial now. Unverified nodes share a rate limit, because anyone can announce a node."""
-        if isinstance(target, str) or self._address_book.is_met(target):
+        if isinstance(target, str) or self._address_book.is_verified(target):
             return True
-        return self._unmet_dial_budget.take(now)
+        return self._unverified_dial_budget.take(now)
 
-    def _has_met_other_version(self, addresses: Sequence[str]) -> bool:
+    def _take_version_mismatch(self, addresses: Sequence[str]) -> bool:
         """Clear any version mismatch for these addresses, and return whether to keep redialing quickly because of it.
 
         Only schedulers do: each rejection tells both sides whether the other leads, and that information expires within
         seconds.
         """
-        is_found = not self._other_versions.isdisjoint(addresses)
-        self._other_versions.difference_update(addresses)
+        is_found = not self._version_mismatches.isdisjoint(addresses)
+        self._version_mismatches.difference_update(addresses)
         return is_found and "scheduler" in self._mesh.node.roles
 
     def _wait_max_s(self, target: int | str, disconnected_s: float) -> float:
         """Return the maximum backoff: short just after losing a peer, and long for a node that was never reached."""
-        if disconnected_s < REDIAL_OFTEN_S:
-            return min(REDIAL_OFTEN_MAX_S, self._redial_max_s)
-        if isinstance(target, int) and not self._address_book.is_met(target):
-            return max(UNMET_REDIAL_MAX_S, self._redial_max_s)
+        if disconnected_s < FAST_REDIAL_WINDOW_S:
+            return min(FAST_REDIAL_MAX_S, self._redial_max_s)
+        if isinstance(target, int) and not self._address_book.is_verified(target):
+            return max(UNVERIFIED_REDIAL_MAX_S, self._redial_max_s)
         return self._redial_max_s
 
-    async def dial_any(self, addresses: Sequence[str], wanted: int | None) -> Connection | None:
+    async def dial_any(self, addresses: Sequence[str], expected_node_id: int | None) -> Connection | None:
         """Dial the addresses with a short stagger, and return the first connection to the expected node.
 
         If `expected_node_id` is None, any node of our cluster will do.
@@ -155,7 +155,7 @@ class Dialer:
         attempts: list[asyncio.Task[Connection | None]] = []
         try:
             for address in addresses:
-                attempts.append(asyncio.get_running_loop().create_task(self._dial(address, wanted)))
+                attempts.append(asyncio.get_running_loop().create_task(self._dial(address, expected_node_id)))
                 done, _ = await asyncio.wait(attempts, timeout=DIAL_STAGGER_S, return_when=asyncio.FIRST_COMPLETED)
                 for attempt in done:
                     if (connection := attempt.result()) is not None:
@@ -179,15 +179,15 @@ class Dialer:
                         loop = asyncio.get_running_loop()
                         _, connection = await loop.create_connection(self._mesh.new_connection, ip_address, port)
                         return connection
-            cause, problem = DialCause.NO_ANSWER, "is not responding"
+            cause, problem = DialCause.NO_RESPONSE, "is not responding"
         except NotResolved as error:
             cause, problem = DialCause.NO_ADDRESS, f"cannot be resolved ({error})"
         except (ValueError, OverflowError):
             cause, problem = DialCause.NO_ADDRESS, "is not HOST:PORT"
-        self._mesh.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
+        self._mesh.dial_errors.record(address, cause, problem, monotonic() + DIAL_ERROR_TTL_S)
         return None
 
-    async def _dial(self, address: str, wanted: int | None) -> Connection | None:
+    async def _dial(self, address: str, expected_node_id: int | None) -> Connection | None:
         """Connect to one address and complete TLS and the hello. Return None on failure or if it is the wrong node.
 
         An address that leads to this node itself or to another protocol version is recorded, because it changes the
@@ -200,20 +200,20 @@ class Dialer:
         self._mesh.track_half_open(connection)
         try:
             await connection.secure()
-            await asyncio.wait({connection.ended, connection.greeted}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({connection.closed, connection.hello_received}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if connection.peer is None:
                 connection.close("another address connected first")
             raise
-        if wanted is None and connection.session is not None and connection.session.is_itself:
-            self._own_addresses.add(address)
+        if expected_node_id is None and connection.session is not None and connection.session.is_self:
+            self._self_addresses.add(address)
         if connection.session is not None and connection.session.refusal is not None:
-            self._other_versions.add(address)
-        if connection.ended.done() or connection.peer is None:
+            self._version_mismatches.add(address)
+        if connection.closed.done() or connection.peer is None:
             return None
         # The address may belong to another node of our cluster. Keep that connection, but continue looking for the
         # expected node.
-        return connection if wanted in (None, connection.peer.node_id) else None
+        return connection if expected_node_id in (None, connection.peer.node_id) else None
 
 
 def split_address(address: str) -> tuple[str, int]:

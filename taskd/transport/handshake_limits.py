@@ -16,15 +16,15 @@ from taskd.transport.token_bucket import TokenBucket
 
 HALF_OPEN_MAX = 128  # Accepted connections that have not sent a hello yet, across all addresses.
 HALF_OPEN_PER_SOURCE_MAX = 32
-STRANGERS_PER_S = 40.0  # Handshakes across all unknown addresses: about a tenth of a CPU.
-STRANGERS_BURST = 160.0
+UNKNOWN_TOTAL_PER_S = 40.0  # Handshakes across all unknown addresses: about a tenth of a CPU.
+UNKNOWN_TOTAL_BURST = 160.0
 SOURCE_PER_S = 10.0  # Handshakes per unknown address.
 SOURCE_BURST = 40.0
 KNOWN_PER_S = 20.0  # Handshakes per known address.
 KNOWN_BURST = 100.0
-GREETED_PER_S = 50.0  # Handshakes refunded per address after a valid hello.
-GREETED_BURST = 2000.0
-KNOWN_S = 86_400.0  # How long an address is known after a node was last seen there.
+REFUNDS_PER_S = 50.0  # Handshakes refunded per address after a valid hello.
+REFUNDS_BURST = 2000.0
+KNOWN_TTL_S = 86_400.0  # How long an address is known after a node was last seen there.
 SOURCES_MAX = 4096  # Maximum addresses in each table of HandshakeLimiter.
 IPV6_PREFIX = 64  # An IPv6 network of this size counts as one source, because one machine can use all its addresses.
 
@@ -33,9 +33,9 @@ class HandshakeLimiter:
     """The handshake budgets of one listening node."""
 
     def __init__(self, now: float) -> None:
-        self._all_strangers = TokenBucket(STRANGERS_PER_S, STRANGERS_BURST, now)
+        self._unknown_total_budget = TokenBucket(UNKNOWN_TOTAL_PER_S, UNKNOWN_TOTAL_BURST, now)
         # Budgets of unknown addresses, least recently used first.
-        self._stranger_budgets: OrderedDict[str, TokenBucket] = OrderedDict()
+        self._unknown_budgets: OrderedDict[str, TokenBucket] = OrderedDict()
         self._known_budgets: OrderedDict[str, TokenBucket] = OrderedDict()  # budgets of known addresses
         self._last_seen_at: OrderedDict[str, float] = OrderedDict()  # when a node was last seen at each address
         self._refund_budgets: OrderedDict[str, TokenBucket] = OrderedDict()
@@ -44,12 +44,12 @@ class HandshakeLimiter:
         """Charge a handshake to an address's budget. Return the rejection reason, or "" if it is allowed."""
         is_known = self.is_known(host, now)
         if is_known:
-            bucket = _bucket(self._known_budgets, host, KNOWN_PER_S, KNOWN_BURST, now)
+            bucket = _get_or_create_bucket(self._known_budgets, host, KNOWN_PER_S, KNOWN_BURST, now)
         else:
-            bucket = _bucket(self._stranger_budgets, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
+            bucket = _get_or_create_bucket(self._unknown_budgets, source_of(host), SOURCE_PER_S, SOURCE_BURST, now)
         if not bucket.has_token(now):
             return "starts too many handshakes"
-        if not is_known and not self._all_strangers.take(now):
+        if not is_known and not self._unknown_total_budget.take(now):
             return "connects while too many unknown peers are starting handshakes"
         bucket.take(now)
         return ""
@@ -60,12 +60,12 @@ class HandshakeLimiter:
         Refunds are rate-limited too, so even a node with a key cannot cause unlimited handshakes.
         """
         was_known = self.is_known(host, now)
-        if _bucket(self._refund_budgets, host, GREETED_PER_S, GREETED_BURST, now).take(now):
-            bucket = self._known_budgets.get(host) if was_known else self._stranger_budgets.get(source_of(host))
+        if _get_or_create_bucket(self._refund_budgets, host, REFUNDS_PER_S, REFUNDS_BURST, now).take(now):
+            bucket = self._known_budgets.get(host) if was_known else self._unknown_budgets.get(source_of(host))
             if bucket is not None:
-                bucket.put_back()
+                bucket.refund()
             if not was_known:
-                self._all_strangers.put_back()
+                self._unknown_total_budget.refund()
         self.mark_known(host, now)
 
     def mark_known(self, host: str, now: float) -> None:
@@ -77,20 +77,22 @@ class HandshakeLimiter:
 
     def known_hosts(self, now: float) -> dict[str, float]:
         """Return the seconds since each known address was last seen, oldest first."""
-        return {host: now - came_at for host, came_at in self._last_seen_at.items() if now - came_at < KNOWN_S}
+        return {host: now - seen_at for host, seen_at in self._last_seen_at.items() if now - seen_at < KNOWN_TTL_S}
 
-    def remember(self, known: dict[str, float], now: float) -> None:
+    def restore(self, known: dict[str, float], now: float) -> None:
         """Restore what `known_hosts` returned in an earlier process. Call before listening."""
         for host, ago_s in sorted(known.items(), key=lambda item: -item[1]):
             self.mark_known(host, now - ago_s)
 
     def is_known(self, host: str, now: float) -> bool:
         """Whether a node of our cluster was recently seen at this address."""
-        came_at = self._last_seen_at.get(host)
-        return came_at is not None and now - came_at < KNOWN_S
+        seen_at = self._last_seen_at.get(host)
+        return seen_at is not None and now - seen_at < KNOWN_TTL_S
 
 
-def _bucket(buckets: OrderedDict[str, TokenBucket], source: str, rate: float, burst: float, now: float) -> TokenBucket:
+def _get_or_create_bucket(
+    buckets: OrderedDict[str, TokenBucket], source: str, rate: float, burst: float, now: float
+) -> TokenBucket:
     """Return a source's token bucket from a bounded LRU table, creating it if needed."""
     bucket = buckets.get(source)
     if bucket is None:

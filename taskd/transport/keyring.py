@@ -23,8 +23,8 @@ from msgspec import Struct
 
 from taskd.errors import ConfigError, Refused
 from taskd.protocol.messages import NodeInfo, Role
-from taskd.transport.tls import Credentials, Key, SchedulerKey, base64_text, parse_base64, parse_key
-from taskd.util.formats.values import format_instant, instant_utc
+from taskd.transport.tls import Credentials, Key, SchedulerKey, decode_base64, encode_base64, parse_key
+from taskd.util.formats.values import format_instant, parse_time_utc
 from taskd.util.system.private_files import read_private, save_private
 
 _PREVIOUS = "previous until "
@@ -34,24 +34,24 @@ REPLACED_MAX = 8  # Replaced keys kept in the file. A daemon that misses more ro
 _SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suffix.
 
 
-class KeyRefused(Refused):
+class KeyRejected(Refused):
     """The other node has a cluster key that is not accepted."""
 
 
-class Replaced(Struct, frozen=True):
+class ReplacedKey(Struct, frozen=True):
     """The remains of a key that is no longer accepted. Workers have no `signing_secret`."""
 
     fingerprint: str
     signing_secret: bytes = b""
 
     @classmethod
-    def of(cls, key: Key) -> Replaced:
+    def of(cls, key: Key) -> ReplacedKey:
         """Keep only what is needed of a replaced key: its fingerprint and, for a scheduler key, its signing secret."""
         return cls(key.fingerprint, key.signing_secret if isinstance(key, SchedulerKey) else b"")
 
     @property
     def text(self) -> str:
-        return self.fingerprint + (f":{base64_text(self.signing_secret)}" if self.signing_secret else "")
+        return self.fingerprint + (f":{encode_base64(self.signing_secret)}" if self.signing_secret else "")
 
 
 class Keys(Struct, frozen=True):
@@ -63,7 +63,7 @@ class Keys(Struct, frozen=True):
     current: Key
     previous: Key | None = None
     until_utc: float = 0.0
-    replaced: tuple[Replaced, ...] = ()
+    replaced: tuple[ReplacedKey, ...] = ()
 
     @property
     def role(self) -> Role:
@@ -91,25 +91,25 @@ class Keys(Struct, frozen=True):
         return (*self.fingerprints, *(key.fingerprint for key in self.replaced))
 
     @property
-    def _all(self) -> tuple[Replaced, ...]:
+    def _all_as_replaced(self) -> tuple[ReplacedKey, ...]:
         """All keys as ReplacedKey records, the current one first."""
-        return (*(Replaced.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
+        return (*(ReplacedKey.of(key) for key in (self.current, self.previous) if key is not None), *self.replaced)
 
-    def followed_by(self, key: Key, until_utc: float | None) -> Keys:
+    def rotated_to(self, key: Key, until_utc: float | None) -> Keys:
         """Return the keys after rotating to `key`.
 
         The current key stays accepted until `until_utc`, or is revoked immediately if that is None.
         """
         if until_utc is None:
-            return Keys(key, replaced=self._all[:REPLACED_MAX])
+            return Keys(key, replaced=self._all_as_replaced[:REPLACED_MAX])
         # The current key, `_all[0]`, becomes the previous one, and all older keys count as replaced.
-        return Keys(key, self.current, until_utc, self._all[1:][:REPLACED_MAX])
+        return Keys(key, self.current, until_utc, self._all_as_replaced[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
         """Return the keys after the previous key expires and becomes a replaced key."""
-        return Keys(self.current, replaced=self._all[1:][:REPLACED_MAX])
+        return Keys(self.current, replaced=self._all_as_replaced[1:][:REPLACED_MAX])
 
-    def valid(self, now_utc: float) -> tuple[Key, ...]:
+    def valid_keys(self, now_utc: float) -> tuple[Key, ...]:
         """Return the keys accepted at `now_utc`, the current one first."""
         if self.previous is not None and now_utc < self.until_utc:
             return (self.current, self.previous)
@@ -117,23 +117,23 @@ class Keys(Struct, frozen=True):
 
     def signing_secrets(self, now_utc: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
         """Return the signing secrets of the accepted keys and of the replaced keys. A worker has none."""
-        secrets = tuple(key.signing_secret for key in self._all if key.signing_secret)
-        count = len(self.valid(now_utc))
+        secrets = tuple(key.signing_secret for key in self._all_as_replaced if key.signing_secret)
+        count = len(self.valid_keys(now_utc))
         return secrets[:count], secrets[count:]
 
-    def of_workers(self) -> Keys:
+    def for_workers(self) -> Keys:
         """Return the corresponding keys for worker-only machines."""
         previous = self.previous
-        old = _of_workers(previous) if previous is not None else None
-        replaced = tuple(Replaced(key.fingerprint) for key in self.replaced)
-        return Keys(_of_workers(self.current), old, self.until_utc, replaced)
+        old = _to_worker_key(previous) if previous is not None else None
+        replaced = tuple(ReplacedKey(key.fingerprint) for key in self.replaced)
+        return Keys(_to_worker_key(self.current), old, self.until_utc, replaced)
 
     def save(self, path: Path, *, force: bool = False) -> None:
         """Write the key file. Raises ConfigError if it exists with different contents, unless `force` is set."""
         save_private(path, self.text, force)
 
 
-def _of_workers(key: Key) -> Key:
+def _to_worker_key(key: Key) -> Key:
     return key.worker_key if isinstance(key, SchedulerKey) else key
 
 
@@ -153,24 +153,24 @@ def parse_keys(text: str) -> Keys:
             f'"{_REPLACES}FINGERPRINT …"'
         )
     try:
-        until_utc = instant_utc(until, 0.0)
+        until_utc = parse_time_utc(until, 0.0)
     except ValueError as error:
         raise ConfigError(f"invalid expiry time for the previous key: {error}") from None
-    found = parse_key(previous)
-    if isinstance(found, SchedulerKey) != isinstance(current, SchedulerKey):
+    previous_key = parse_key(previous)
+    if isinstance(previous_key, SchedulerKey) != isinstance(current, SchedulerKey):
         raise ConfigError("the current and the previous key must be of the same kind")
-    return Keys(current, found, until_utc, replaced)
+    return Keys(current, previous_key, until_utc, replaced)
 
 
-def _parse_replaced(line: str) -> tuple[Replaced, ...]:
+def _parse_replaced(line: str) -> tuple[ReplacedKey, ...]:
     """Parse the line `replaces FINGERPRINT[:SECRET] …` of a key file. Raises ConfigError."""
-    words = line.removeprefix(_REPLACES).split()
+    tokens = line.removeprefix(_REPLACES).split()
     replaced = []
-    for word in words:
-        if found := _REPLACED.fullmatch(word):
-            fingerprint, signing_secret = found.groups(default="")
-            replaced.append(Replaced(fingerprint, parse_base64(signing_secret)))
-    if len(words) > REPLACED_MAX or len(replaced) < len(words):
+    for token in tokens:
+        if match := _REPLACED.fullmatch(token):
+            fingerprint, signing_secret = match.groups(default="")
+            replaced.append(ReplacedKey(fingerprint, decode_base64(signing_secret)))
+    if len(tokens) > REPLACED_MAX or len(replaced) < len(tokens):
         raise ConfigError(
             f"{_REPLACES.strip()!r} must be followed by at most {REPLACED_MAX} fingerprints of earlier keys"
         )
@@ -197,8 +197,8 @@ class KeyRing:
     def __init__(self, keys: Keys, node: NodeInfo, utc: Callable[[], float] = time.time) -> None:
         self.keys = keys
         self._utc = utc
-        both = (keys.current,) if keys.previous is None else (keys.current, keys.previous)
-        self._credentials = tuple(Credentials(key, node) for key in both)
+        all_keys = (keys.current,) if keys.previous is None else (keys.current, keys.previous)
+        self._credentials = tuple(Credentials(key, node) for key in all_keys)
         for credentials in self._credentials:
             if credentials.server is not None:
                 credentials.server.sni_callback = self._choose_server
@@ -211,7 +211,7 @@ class KeyRing:
     @property
     def _valid(self) -> tuple[Credentials, ...]:
         """The credentials of the current key, and of the previous key until it expires."""
-        return self._credentials[: len(self.keys.valid(self._utc()))]
+        return self._credentials[: len(self.keys.valid_keys(self._utc()))]
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
@@ -224,26 +224,26 @@ class KeyRing:
         return self.keys.signing_secrets(self._utc())
 
     @property
-    def ends_in_s(self) -> float | None:
+    def previous_expires_in_s(self) -> float | None:
         """How much longer the previous key is accepted, or None if there is no accepted previous key."""
         if self.keys.previous is None:
             return None
-        left_s = self.keys.until_utc - self._utc()
-        return left_s if left_s > 0 else None
+        remaining_s = self.keys.until_utc - self._utc()
+        return remaining_s if remaining_s > 0 else None
 
     def credentials_to_dial(self, offered: tuple[str, ...]) -> Credentials:
         """Return the credentials of our first key that the other side accepts. Raises KeyRejected."""
         for credentials in self._valid:
             if credentials.fingerprint in offered:
                 return credentials
-        raise KeyRefused("has another cluster key")
+        raise KeyRejected("has another cluster key")
 
     def credentials_of(self, context: ssl.SSLContext) -> Credentials:
         """Return the credentials that own this TLS context. Raises KeyRejected if the key is no longer accepted."""
         for credentials in self._valid:
             if context in (credentials.client, credentials.server):
                 return credentials
-        raise KeyRefused("uses an expired cluster key")
+        raise KeyRejected("uses an expired cluster key")
 
     def _choose_server(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
         """SNI callback: switch to the key that the client requests. Return None to continue, or a TLS alert."""

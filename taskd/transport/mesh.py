@@ -19,23 +19,23 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.core.events import Collided, KeysChanged, PeerDown, PeerUp, Received, VersionRefused
+from taskd.core.events import KeysChanged, NodeIdCollided, PeerDown, PeerUp, Received, VersionRejected
 from taskd.errors import ConfigError
 from taskd.protocol import messages as msg
-from taskd.protocol.session import PeerSession, Standing
+from taskd.protocol.session import LeadershipStatus, PeerSession
 from taskd.protocol.versions import VersionRefusal
 from taskd.transport import handshake_limits
-from taskd.transport.acceptor import Acceptor, listener, reset
+from taskd.transport.acceptor import Acceptor, create_listener, reset_connection
 from taskd.transport.address_book import AddressBook
-from taskd.transport.connection import Connection, address_text, monotonic
-from taskd.transport.dial_errors import REMEMBERED_S, DialCause, DialErrors
+from taskd.transport.connection import Connection, format_address, monotonic
+from taskd.transport.dial_errors import DIAL_ERROR_TTL_S, DialCause, DialErrors
 from taskd.transport.dialing import Dialer, split_address
 from taskd.transport.handshake_limits import HandshakeLimiter, source_of
 from taskd.transport.keyring import KeyRing, Keys
 from taskd.transport.peer_exchange import PeerExchange
-from taskd.transport.refusal_log import RefusalLog
-from taskd.transport.refused_nodes import RefusedNodes
-from taskd.transport.rotation import Rotation
+from taskd.transport.rejected_nodes import RejectedNodes
+from taskd.transport.rejection_log import RejectionLog
+from taskd.transport.rotation import KeyRotation
 from taskd.util.formats.problem import Problem
 
 PORT_DEFAULT = 7710
@@ -45,14 +45,14 @@ ALL_ADDRESSES = ("", "*", "::", "0.0.0.0")  # noqa: S104
 PEERS_MAX = 4096
 PEERS_PER_HOST_MAX = 1536
 KNOWN_NODES_MAX = 8192  # Previously connected nodes to track, for counting reconnects.
-TWINS_MAX = 4  # Maximum number of other nodes with our node ID to check concurrently.
-TWIN_REDIAL_S = 10.0
-FIRST_ANSWERS_S = 5.0  # The same as the handshake timeout.
-FIRST_ANSWERS_POLL_S = 0.02
+DUPLICATES_MAX = 4  # Maximum number of other nodes with our node ID to check concurrently.
+DUPLICATE_REDIAL_S = 10.0
+INITIAL_CONNECT_S = 5.0  # The same as the handshake timeout.
+INITIAL_CONNECT_POLL_S = 0.02
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
 Log = Callable[..., None]
-MeshEvent = PeerUp | PeerDown | Received | Collided | VersionRefused | KeysChanged
+MeshEvent = PeerUp | PeerDown | Received | NodeIdCollided | VersionRejected | KeysChanged
 
 
 class PeerView(Struct, frozen=True):
@@ -103,18 +103,18 @@ class Mesh:
         on_event: Callable[[MeshEvent], None],
         on_call: Callable[[int, Any, msg.Role], None],
         log: Log,
-        is_expected_back: bool = False,
-        standing: Callable[[], Standing] = Standing,
+        will_restart: bool = False,
+        standing: Callable[[], LeadershipStatus] = LeadershipStatus,
     ) -> None:
         self.node = node
         self.cluster = cluster
-        self.rotation = Rotation(key, node, self._connections, on_event, log)
+        self.rotation = KeyRotation(key, node, self._connections, on_event, log)
         self.heartbeat_s = heartbeat_s
         self.peer_timeout_s = peer_timeout_s
         self.standing = standing
         self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
-        self.taken_port = 0  # the default port, if another program is using it
+        self.conflicting_port = 0  # the default port, if another program is using it
         self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
         self._listen = listen
         self._join = join
@@ -122,10 +122,10 @@ class Mesh:
         self._on_call = on_call
         self._log = log
         self.handshake_limiter = HandshakeLimiter(monotonic())
-        self.refusals = RefusalLog(log)
+        self.rejections = RejectionLog(log)
         self.address_book = AddressBook()
         self.dial_errors = DialErrors()
-        self._refused_nodes = RefusedNodes()
+        self._rejected_nodes = RejectedNodes()
         self._reported_problems = msg.Problems(())
         self._dialer = Dialer(self, self.address_book, redial_max_s, random)
         self._peer_exchange = PeerExchange(self)
@@ -136,8 +136,8 @@ class Mesh:
         self._known_nodes: dict[int, None] = {}  # IDs of nodes that have connected, oldest first
         self._probes: dict[int, _LivenessProbe] = {}  # by node id
         self._tasks: set[asyncio.Task[None]] = set()
-        self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node ID
-        self._is_expected_back = is_expected_back
+        self._duplicates: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node ID
+        self._will_restart = will_restart
         self._is_stopping = False
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
@@ -146,31 +146,31 @@ class Mesh:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
         if "scheduler" in self.node.roles:
             self._start_listening()
-            self._spawn(self._peer_exchange.keep_sending())
+            self._spawn(self._peer_exchange.resend_periodically())
         self.rotation.start()
         for address in self._join:
             self._dialer.start(address)
-        for node_id, address in self.address_book.where_met(monotonic()).items():
+        for node_id, address in self.address_book.recent_addresses(monotonic()).items():
             if address not in self._join:  # Also dial schedulers that we knew before the restart.
                 self._dialer.start(node_id)
 
-    async def wait_for_first_answers(self, scheduler_ids: Collection[int]) -> None:
+    async def wait_for_initial_connections(self, scheduler_ids: Collection[int]) -> None:
         """After `start`, wait until each known address has been tried once and these schedulers are connected.
 
         A scheduler gets INITIAL_CONNECT_S to be discovered, because its address may be unsaved or stale, and another
         INITIAL_CONNECT_S from the first dial to respond.
         """
-        began_at = monotonic()
+        started_at = monotonic()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_ANSWERS_S):
+            async with asyncio.timeout(INITIAL_CONNECT_S):
                 await self._dialer.wait_until_tried()
 
         def is_awaited(node_id: int) -> bool:
-            dialled_at = min(self._dialer.started_at.get(node_id, began_at), began_at + FIRST_ANSWERS_S)
-            return node_id not in self._open_connections and monotonic() < dialled_at + FIRST_ANSWERS_S
+            dialed_at = min(self._dialer.started_at.get(node_id, started_at), started_at + INITIAL_CONNECT_S)
+            return node_id not in self._open_connections and monotonic() < dialed_at + INITIAL_CONNECT_S
 
         while any(map(is_awaited, scheduler_ids)):  # noqa: ASYNC110  # The deadlines move, and this runs only once.
-            await asyncio.sleep(FIRST_ANSWERS_POLL_S)
+            await asyncio.sleep(INITIAL_CONNECT_POLL_S)
 
     def _start_listening(self) -> None:
         """Open the listening sockets. Raises ConfigError if a configured address cannot be used.
@@ -181,23 +181,23 @@ class Mesh:
             host, port = split_address(address) if address else ("", PORT_DEFAULT)
             host = "" if host in ALL_ADDRESSES else host
             try:
-                listening = listener(host, port)
+                listen_socket = create_listener(host, port)
             except OSError as error:
                 if address:
                     advice = "; see which program uses it: ss -ltnp" if error.errno == errno.EADDRINUSE else ""
-                    text = f"cannot listen on {address}: {error.strerror}{advice}"
-                    raise ConfigError(text, field="network.listen") from None
-                listening = listener(host, 0)
-                self.taken_port = port
+                    message = f"cannot listen on {address}: {error.strerror}{advice}"
+                    raise ConfigError(message, field="network.listen") from None
+                listen_socket = create_listener(host, 0)
+                self.conflicting_port = port
             if host:
                 self.hosts = (*self.hosts, host)
-            self._acceptors.append(Acceptor(listening, self._admit, self._accept, self._log_accept_error))
-            self.port = self.port or listening.getsockname()[1]  # Peers are told the first port.
-            self._log("info", "listening", address=address_text(*listening.getsockname()[:2]))
+            self._acceptors.append(Acceptor(listen_socket, self._admit, self._accept, self._log_accept_error))
+            self.port = self.port or listen_socket.getsockname()[1]  # Peers are told the first port.
+            self._log("info", "listening", address=format_address(*listen_socket.getsockname()[:2]))
 
-    def leave_for_good(self) -> None:
+    def mark_permanent_stop(self) -> None:
         """Make `stop` send Goodbye, because this node will not restart right away."""
-        self._is_expected_back = False
+        self._will_restart = False
 
     async def stop(self, reason: str) -> None:
         """Close all connections. Peers get a Goodbye unless this node will restart."""
@@ -210,7 +210,7 @@ class Mesh:
         await self._dialer.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for connection in (*self._half_open, *list(self._open_connections.values())):
-            if self._is_expected_back:  # After a Goodbye, tasks that are still running would be reassigned.
+            if self._will_restart:  # After a Goodbye, tasks that are still running would be reassigned.
                 connection.close("restarting")
             else:
                 connection.goodbye(reason)
@@ -293,11 +293,13 @@ class Mesh:
     def problems(self) -> list[Problem]:
         """Return problems for nodes that cannot connect to this node, and schedulers that it cannot reach."""
         now = monotonic()
-        return self._refused_nodes.problems(now) + self._peer_exchange.problems(now)
+        return self._rejected_nodes.problems(now) + self._peer_exchange.problems(now)
 
-    def silence_s(self) -> float:
+    def max_silence_s(self) -> float:
         """Return the longest time that any connected peer has been silent, or 0 if there are no peers."""
-        return max((monotonic() - connection.heard_at for connection in self._open_connections.values()), default=0.0)
+        return max(
+            (monotonic() - connection.last_received_at for connection in self._open_connections.values()), default=0.0
+        )
 
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
@@ -316,7 +318,7 @@ class Mesh:
         """Remove a withdrawn announcement."""
         self.address_book.remove(node_id, name)
 
-    def add_stranger(self, address: str, cluster: str = "") -> None:
+    def add_foreign_node(self, address: str, cluster: str = "") -> None:
         """Record an announced scheduler from another cluster, to help explain why this node has no leader.
 
         `cluster` is its cluster name if it has our key, and empty if it has a different key.
@@ -325,30 +327,30 @@ class Mesh:
         if cluster:
             cause = DialCause.OTHER
             problem = f"runs a scheduler of the cluster {cluster!r}, and [node] cluster is {self.cluster!r} here"
-        self.dial_errors.record(address, cause, problem, monotonic() + REMEMBERED_S)
+        self.dial_errors.record(address, cause, problem, monotonic() + DIAL_ERROR_TTL_S)
 
-    def add_twin(self, addresses: Sequence[str]) -> None:
+    def add_duplicate_node(self, addresses: Sequence[str]) -> None:
         """Dial another store or process that announces our node ID, so that both sides detect the conflict."""
-        twin = tuple(addresses)
-        if not self._is_stopping and len(self._twins) < TWINS_MAX and twin not in self._twins:
-            self._twins.add(twin)
-            self._spawn(self._keep_dialling_twin(twin))
+        duplicate = tuple(addresses)
+        if not self._is_stopping and len(self._duplicates) < DUPLICATES_MAX and duplicate not in self._duplicates:
+            self._duplicates.add(duplicate)
+            self._spawn(self._keep_dialing_duplicate(duplicate))
 
-    async def _keep_dialling_twin(self, addresses: tuple[str, ...]) -> None:
+    async def _keep_dialing_duplicate(self, addresses: tuple[str, ...]) -> None:
         """Redial a node with our ID for as long as it responds, so that both sides keep reporting the conflict."""
         try:
             while True:
-                began_at = monotonic()
+                started_at = monotonic()
                 await self._dialer.dial_any(addresses, None)
-                if not self._refused_nodes.has_same_id_since(began_at):
+                if not self._rejected_nodes.saw_duplicate_id_since(started_at):
                     return
-                await asyncio.sleep(TWIN_REDIAL_S)
+                await asyncio.sleep(DUPLICATE_REDIAL_S)
         finally:
-            self._twins.discard(addresses)
+            self._duplicates.discard(addresses)
 
     def new_connection(self) -> Connection:
         """Create an outbound connection that is about to be opened."""
-        return Connection(self, is_dialled=True)
+        return Connection(self, is_outbound=True)
 
     def track_half_open(self, connection: Connection) -> None:
         """Track an outgoing connection as half-open, from the start of its handshake until its hello."""
@@ -362,9 +364,9 @@ class Mesh:
             (connection for connection in self._open_connections.values() if connection.address == target), None
         )
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in a background task, which `stop` cancels and awaits."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -375,18 +377,18 @@ class Mesh:
         now = monotonic()
         reason = self.handshake_limiter.admit(host, now)
         if reason:
-            self.refusals.record(source_of(host), f"{host}:{port}", reason, now)
+            self.rejections.record(source_of(host), f"{host}:{port}", reason, now)
         return not reason
 
     def _accept(self, accepted: socket.socket) -> None:
         if self._is_stopping:
-            reset(accepted)
+            reset_connection(accepted)
         else:
             self._spawn(self._secure(accepted))
 
     async def _secure(self, accepted: socket.socket) -> None:
         """Wrap an accepted socket in a Connection, and run its TLS handshake."""
-        connection = Connection(self, is_dialled=False)
+        connection = Connection(self, is_outbound=False)
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
         except OSError:
@@ -404,19 +406,21 @@ class Mesh:
 
         The source with the most half-open connections loses its oldest, so an attacker only evicts its own.
         """
-        accepted = [other for other in self._half_open if not other.is_dialled]
+        accepted = [other for other in self._half_open if not other.is_outbound]
         source = source_of(host)
         from_source = [other for other in accepted if source_of(other.host) == source]
         if len(from_source) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
-            from_source[0].close("has too many unfinished connections", is_refusal=True)
+            from_source[0].close("has too many unfinished connections", is_rejection=True)
         elif len(accepted) >= handshake_limits.HALF_OPEN_MAX:
             ((busiest, _),) = Counter(source_of(other.host) for other in accepted).most_common(1)
             oldest = next(other for other in accepted if source_of(other.host) == busiest)
-            oldest.close("has too many unfinished connections", is_refusal=True)
+            oldest.close("has too many unfinished connections", is_rejection=True)
 
     def _log_accept_error(self, error: OSError) -> None:
         """Log that this process currently cannot accept connections."""
-        self.refusals.log_throttled("accept", monotonic(), "error", "cannot accept connections", reason=error.strerror)
+        self.rejections.log_throttled(
+            "accept", monotonic(), "error", "cannot accept connections", reason=error.strerror
+        )
 
     # -- Connection callbacks ------------------------------------------------------------------------------------------
 
@@ -426,31 +430,31 @@ class Mesh:
         node = connection.peer
         now = monotonic()
         assert node is not None
-        if not connection.is_dialled:
+        if not connection.is_outbound:
             self.handshake_limiter.on_hello(connection.host, now)
-        if not self._may_replace(connection, node, now):
+        if not self._resolve_duplicate_connection(connection, node, now):
             return
         if len(self._open_connections) >= PEERS_MAX or self.peer_hosts[connection.host] >= PEERS_PER_HOST_MAX:
             connection.goodbye("too many nodes are connected")
-            self.refusals.record(connection.source, connection.address, "too many nodes are connected", now)
+            self.rejections.record(connection.source, connection.address, "too many nodes are connected", now)
             return
         if node.node_id in self._known_nodes:
             self.reconnects += 1
         self._known_nodes[node.node_id] = None
         if len(self._known_nodes) > KNOWN_NODES_MAX:
             del self._known_nodes[next(iter(self._known_nodes))]
-        if connection.is_dialled:
+        if connection.is_outbound:
             self.address_book.on_reached(node.node_id, node.store_id.hex(), connection.address, now)
         self._open_connections[node.node_id] = connection
         self.peer_hosts[connection.host] += 1
         self._peer_exchange.on_peer_up(connection)
-        self._refused_nodes.on_connected(connection.host, node.node_id)
+        self._rejected_nodes.on_connected(connection.host, node.node_id)
         # Report only if there is something new: a problem, or a newer key than this connection's.
         if self._reported_problems.problems or self._reported_problems.fingerprint not in ("", connection.fingerprint):
             self._send_problems(connection)
         self._on_event(PeerUp(node))
 
-    def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
+    def _resolve_duplicate_connection(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
         """Choose between a new connection and an existing one to the same node ID, and close the loser.
 
         Returns whether the new connection is kept. It wins only if the old one has been silent for two heartbeats.
@@ -459,14 +463,14 @@ class Mesh:
         old = self._open_connections.get(node.node_id)
         if old is None or old.peer is None:
             return True
-        if now - old.heard_at >= 2 * self.heartbeat_s:
+        if now - old.last_received_at >= 2 * self.heartbeat_s:
             old.close("replaced by a newer connection")
             return True
         if old.peer.store_id != node.store_id:
             reason = f"node ID {node.node_id} is taken by {old.peer.name}: start with a different --node-id"
             connection.goodbye(reason, old.peer.name)
-            self._refused_nodes.record("same_id", connection.host, f"has the same ID as {old.peer.name}", now)
-            self.refusals.log_throttled(
+            self._rejected_nodes.record("same_id", connection.host, f"has the same ID as {old.peer.name}", now)
+            self.rejections.log_throttled(
                 f"twins of {node.node_id}",
                 now,
                 "error",
@@ -491,11 +495,11 @@ class Mesh:
         assert old.session is not None
         if probe is None or probe.connection is not old:
             self._probes[node.node_id] = _LivenessProbe(old, old.probe())
-        elif old.session.last_answered_ping >= probe.ping_number:
+        elif old.session.last_acked_ping >= probe.ping_number:
             reason = f"a copy of the disk of node {node.node_id} is already running at {old.host}: stop one of the two"
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
-            self._refused_nodes.record("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
-            self.refusals.log_throttled(
+            self._rejected_nodes.record("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
+            self.rejections.log_throttled(
                 f"copies of {node.node_id}",
                 now,
                 "error",
@@ -521,7 +525,7 @@ class Mesh:
             elif isinstance(message, msg.Schedulers):
                 self._peer_exchange.on_schedulers(connection, message)
             elif isinstance(message, msg.Problems):
-                connection.problems = tuple(problem.bounded() for problem in message.problems)
+                connection.problems = tuple(problem.truncated() for problem in message.problems)
                 connection.newest_fingerprint = message.fingerprint
             else:
                 if isinstance(message, msg.Leading):
@@ -530,7 +534,7 @@ class Mesh:
         if events:
             self._on_event(Received(node_id, events))
 
-    def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None:
+    def connection_lost(self, connection: Connection, reason: str, is_rejection: bool) -> None:
         """Clean up after a closed connection, and record the reason if it was rejected.
 
         The core gets PeerDown if this was the peer's active connection, and Collided if our node ID turned out to be
@@ -538,8 +542,8 @@ class Mesh:
         """
         self._half_open.pop(connection, None)
         session = connection.session
-        if is_refusal:
-            self._record_refusal(connection, reason)
+        if is_rejection:
+            self._record_rejection(connection, reason)
         node = connection.peer
         if node is not None and self._open_connections.get(node.node_id) is connection:
             del self._open_connections[node.node_id]
@@ -552,23 +556,25 @@ class Mesh:
             self._on_event(PeerDown(node.node_id, reason, is_orderly))
 
         # Trust this only from a scheduler, because it can terminate a node that is starting.
-        is_believed = session is not None and "scheduler" in session.certified_roles
-        if session is not None and session.taken_by and is_believed and not self._is_stopping:
-            self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
+        is_trusted = session is not None and "scheduler" in session.certified_roles
+        if session is not None and session.taken_by and is_trusted and not self._is_stopping:
+            self._on_event(NodeIdCollided(session.taken_by, connection.address, session.is_clone))
 
-    def _record_refusal(self, connection: Connection, reason: str) -> None:
+    def _record_rejection(self, connection: Connection, reason: str) -> None:
         """Log why a connection was rejected, and record the reason for the problem list."""
         session = connection.session
-        self.refusals.record(
-            connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
+        self.rejections.record(
+            connection.source, connection.address, reason, monotonic(), is_key_error=connection.is_key_error
         )
         if session is not None and session.refusal is not None:
             self._on_other_version(connection, session, session.refusal)
         elif connection.mismatch is not None:
-            self._refused_nodes.record(connection.mismatch, connection.host, reason, monotonic())
-        if connection.is_dialled:
+            self._rejected_nodes.record(connection.mismatch, connection.host, reason, monotonic())
+        if connection.is_outbound:
             cause = _dial_cause(connection)
-            self.dial_errors.record(connection.address, cause, f"responded, but: {reason}", monotonic() + REMEMBERED_S)
+            self.dial_errors.record(
+                connection.address, cause, f"responded, but: {reason}", monotonic() + DIAL_ERROR_TTL_S
+            )
 
     def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
         """Record that a node of our cluster was rejected for its protocol version, and tell the core whether it
@@ -577,19 +583,19 @@ class Mesh:
         now = monotonic()
         node_id = session.certified_id
         is_scheduler = "scheduler" in session.certified_roles
-        self._refused_nodes.record_other_version(node_id, refusal, now)
-        if connection.is_dialled:
-            self.address_book.on_version_refused(node_id, connection.address, now)
+        self._rejected_nodes.record_other_version(node_id, refusal, now)
+        if connection.is_outbound:
+            self.address_book.on_version_mismatch(node_id, connection.address, now)
         elif is_scheduler:  # It may be the leader. As a known address, it gets through even in a handshake flood.
             self.handshake_limiter.on_hello(connection.host, now)
         if not self._is_stopping:
             is_newer = refusal.protocol > session.protocol
             self._on_event(
-                VersionRefused(node_id, refusal.name, is_scheduler, is_newer, refusal.leads, refusal.may_lead)
+                VersionRejected(node_id, refusal.name, is_scheduler, is_newer, refusal.is_leader, refusal.may_lead)
             )
 
 
-def _dial_cause(refused: Connection) -> DialCause:
-    if refused.blames_key:
+def _dial_cause(connection: Connection) -> DialCause:
+    if connection.is_key_error:
         return DialCause.KEY
-    return DialCause.VERSION if refused.mismatch == "other_version" else DialCause.OTHER
+    return DialCause.VERSION if connection.mismatch == "other_version" else DialCause.OTHER

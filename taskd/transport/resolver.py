@@ -7,11 +7,11 @@ import contextlib
 import ipaddress
 import socket
 
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 # A lookup can take 30 s: the C library queries up to three name servers twice, and waits 5 s for each.
-WAIT_S = 3.0
-KEPT_S = 120.0  # How long a result that arrived after the timeout is kept for the next caller.
+LOOKUP_TIMEOUT_S = 3.0
+LATE_RESULT_TTL_S = 120.0  # How long a result that arrived after the timeout is kept for the next caller.
 
 
 class NotResolved(Exception):
@@ -29,29 +29,31 @@ class Resolver:
         with contextlib.suppress(ValueError):
             ipaddress.ip_address(host)
             return [host]
-        lookup = self._lookups.get(host) or self._start(host)
-        await asyncio.wait([lookup], timeout=WAIT_S)
+        lookup = self._lookups.get(host) or self._start_lookup(host)
+        await asyncio.wait([lookup], timeout=LOOKUP_TIMEOUT_S)
         if not lookup.done():
-            raise NotResolved(f"no name server responded within {WAIT_S:g} s")
-        self._forget(host, lookup)
+            raise NotResolved(f"no name server responded within {LOOKUP_TIMEOUT_S:g} s")
+        self._discard_lookup(host, lookup)
         try:
             return lookup.result()
         except (OSError, ValueError) as error:
             raise NotResolved(getattr(error, "strerror", None) or str(error)) from None
 
-    def _start(self, host: str) -> asyncio.Future[list[str]]:
+    def _start_lookup(self, host: str) -> asyncio.Future[list[str]]:
         """Start a lookup in a thread. Its result is kept for a while in case the caller has stopped waiting."""
-        lookup = self._lookups[host] = asyncio.wrap_future(in_own_thread(lambda: _look_up(host)))
-        lookup.add_done_callback(lambda _: lookup.get_loop().call_later(KEPT_S, self._forget, host, lookup))
+        lookup = self._lookups[host] = asyncio.wrap_future(run_in_new_thread(lambda: _look_up(host)))
+        lookup.add_done_callback(
+            lambda _: lookup.get_loop().call_later(LATE_RESULT_TTL_S, self._discard_lookup, host, lookup)
+        )
         lookup.add_done_callback(asyncio.Future.exception)  # Avoid logging an unretrieved exception.
         return lookup
 
-    def _forget(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
+    def _discard_lookup(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
         if self._lookups.get(host) is lookup:
             del self._lookups[host]
 
 
 def _look_up(host: str) -> list[str]:
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     # This form includes the interface of a link-local IPv6 address: fe80::1%eth0.
-    return [socket.getnameinfo(address, socket.NI_NUMERICHOST)[0] for *_, address in found]
+    return [socket.getnameinfo(address, socket.NI_NUMERICHOST)[0] for *_, address in results]

@@ -15,11 +15,11 @@ from taskd.transport.connection import Connection
 from taskd.transport.keyring import KeyRing, Keys
 
 GRACE_CHECK_S = 60.0  # Check the expiry at least this often, because the clock may be changed while we wait.
-CLOSE_EVERY_S = 0.05  # The pause between closing two connections that use an expired key.
+CLOSE_INTERVAL_S = 0.05  # The pause between closing two connections that use an expired key.
 CLOSE_WITHIN_S = 1.0  # Deadline to close all connections that use a revoked key, which may be stolen.
 
 
-class Rotation:
+class KeyRotation:
     """Holds a node's keys and expires the previous one. `on_keys` is called whenever the signing secrets change."""
 
     def __init__(
@@ -40,9 +40,9 @@ class Rotation:
     def start(self) -> None:
         """Start a timer for the expiry of the previous key."""
         self.stop()
-        left_s = self.ring.ends_in_s
-        if left_s is not None:
-            self._timer = asyncio.get_running_loop().call_later(min(left_s, GRACE_CHECK_S), self._check_expiry)
+        remaining_s = self.ring.previous_expires_in_s
+        if remaining_s is not None:
+            self._timer = asyncio.get_running_loop().call_later(min(remaining_s, GRACE_CHECK_S), self._check_expiry)
 
     def stop(self) -> None:
         """Cancel the timer."""
@@ -50,7 +50,7 @@ class Rotation:
             self._timer.cancel()
             self._timer = None
 
-    def change(self, keys: Keys) -> bool:
+    def update_keys(self, keys: Keys) -> bool:
         """Switch to these keys, and return whether they changed.
 
         Connections stay open unless their key is no longer accepted.
@@ -62,17 +62,18 @@ class Rotation:
             return False
         if not set(self.ring.fingerprints) & set(keys.lineage):
             raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
-        had = self.ring.keys.fingerprints  # Includes a key that has just expired but was not yet removed.
+        # Includes a key that has just expired but was not yet removed.
+        previous_fingerprints = self.ring.keys.fingerprints
         ring = self.ring = KeyRing(keys, self._node)
         self._on_keys(KeysChanged(*ring.signing_secrets))
-        if set(had) - set(ring.fingerprints):
+        if set(previous_fingerprints) - set(ring.fingerprints):
             self._close_outdated_connections(CLOSE_WITHIN_S)
         self.start()
         return True
 
     def _check_expiry(self) -> None:
         """Retire the previous key if it has expired, and otherwise set the timer again."""
-        if self.ring.ends_in_s is not None:
+        if self.ring.previous_expires_in_s is not None:
             self.start()
         else:
             self._on_keys(KeysChanged(*self.ring.signing_secrets))
@@ -85,10 +86,10 @@ class Rotation:
         nothing is lost.
         """
         valid = self.ring.fingerprints
-        old = [connection for connection in self._connections() if connection.fingerprint not in valid]
-        self._log("info", "the previous cluster key is no longer accepted", connections=len(old))
-        pause_s = CLOSE_EVERY_S if within_s is None else min(CLOSE_EVERY_S, within_s / max(1, len(old)))
-        for number, connection in enumerate(old):
+        outdated = [connection for connection in self._connections() if connection.fingerprint not in valid]
+        self._log("info", "the previous cluster key is no longer accepted", connections=len(outdated))
+        pause_s = CLOSE_INTERVAL_S if within_s is None else min(CLOSE_INTERVAL_S, within_s / max(1, len(outdated)))
+        for index, connection in enumerate(outdated):
             asyncio.get_running_loop().call_later(
-                number * pause_s, connection.close, "the cluster key has been replaced"
+                index * pause_s, connection.close, "the cluster key has been replaced"
             )

@@ -33,8 +33,8 @@ from taskd.util.system.private_files import save_private
 SECRET_BYTES = 32
 _SCHEDULER_PREFIX = "taskd-scheduler-key-v1:"
 _WORKER_PREFIX = "taskd-worker-key-v1:"
-_AUTHORITY_BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
-_AUTHORITY_END = datetime(2120, 1, 1, tzinfo=UTC)
+_AUTHORITY_NOT_BEFORE = datetime(2020, 1, 1, tzinfo=UTC)
+_AUTHORITY_NOT_AFTER = datetime(2120, 1, 1, tzinfo=UTC)
 # Each node issues itself a new certificate at startup. Machines without a battery-backed clock may be years behind.
 _LEAF_DAYS = 3650
 # Anyone with a cluster key can sign malformed certificates that OpenSSL still accepts.
@@ -46,7 +46,7 @@ _CERTIFICATE_ERRORS = (
 )
 
 
-def _derive(secret: bytes, purpose: bytes) -> bytes:
+def _derive_secret(secret: bytes, purpose: bytes) -> bytes:
     return HKDF(hashes.SHA256(), SECRET_BYTES, b"taskd/v1", purpose).derive(secret)
 
 
@@ -62,8 +62,8 @@ class Authority:
             .issuer_name(subject)
             .public_key(self.key.public_key())
             .serial_number(1)
-            .not_valid_before(_AUTHORITY_BEGIN)
-            .not_valid_after(_AUTHORITY_END)
+            .not_valid_before(_AUTHORITY_NOT_BEFORE)
+            .not_valid_after(_AUTHORITY_NOT_AFTER)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs_certificates=True), critical=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), critical=False)
@@ -74,9 +74,10 @@ class Authority:
         """Return a new private key and certificate for `uri` as PEM. Raises ConfigError if the clock is far behind."""
         key = Ed25519PrivateKey.generate()
         now = datetime.now(UTC)
-        if now < _AUTHORITY_BEGIN:
+        if now < _AUTHORITY_NOT_BEFORE:
             raise ConfigError(
-                f"the system date is {now:%Y-%m-%d}, but certificates are not valid before {_AUTHORITY_BEGIN.year}. "
+                f"the system date is {now:%Y-%m-%d}, but certificates are not valid before "
+                f"{_AUTHORITY_NOT_BEFORE.year}. "
                 "Set the clock: sudo timedatectl set-ntp true"
             )
         certificate = (
@@ -85,7 +86,7 @@ class Authority:
             .issuer_name(self.certificate.subject)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(max(_AUTHORITY_BEGIN, now - timedelta(days=_LEAF_DAYS)))
+            .not_valid_before(max(_AUTHORITY_NOT_BEFORE, now - timedelta(days=_LEAF_DAYS)))
             .not_valid_after(now + timedelta(days=_LEAF_DAYS))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -134,7 +135,7 @@ class WorkerKey:
     @property
     def text(self) -> str:
         """The serialized key. Keep it secret."""
-        return _WORKER_PREFIX + base64_text(self.secret + self.scheduler_certificate)
+        return _WORKER_PREFIX + encode_base64(self.secret + self.scheduler_certificate)
 
 
 class SchedulerKey:
@@ -151,13 +152,13 @@ class SchedulerKey:
     @property
     def authority(self) -> Authority:
         """The CA that signs scheduler certificates."""
-        return Authority(_derive(self.secret, b"scheduler authority"), "scheduler")
+        return Authority(_derive_secret(self.secret, b"scheduler authority"), "scheduler")
 
     @property
     def worker_key(self) -> WorkerKey:
         """The derived key for worker-only machines."""
         certificate = self.authority.certificate.public_bytes(Encoding.DER)
-        return WorkerKey(_derive(self.secret, b"worker secret"), certificate)
+        return WorkerKey(_derive_secret(self.secret, b"worker secret"), certificate)
 
     @property
     def signing_secret(self) -> bytes:
@@ -165,7 +166,7 @@ class SchedulerKey:
 
         Workers do not have it. See scheduler/signing.py.
         """
-        return _derive(self.secret, b"term seal")
+        return _derive_secret(self.secret, b"term seal")
 
     @property
     def fingerprint(self) -> str:
@@ -175,7 +176,7 @@ class SchedulerKey:
     @property
     def text(self) -> str:
         """The serialized key. Keep it secret."""
-        return _SCHEDULER_PREFIX + base64_text(self.secret)
+        return _SCHEDULER_PREFIX + encode_base64(self.secret)
 
     def save(self, path: Path, force: bool = False) -> None:
         """Write the key file. Raises ConfigError if it holds a different key, unless `force` is set."""
@@ -190,12 +191,12 @@ def parse_key(text: str) -> Key:
     text = text.strip()
     try:
         if text.startswith(_SCHEDULER_PREFIX):
-            raw = parse_base64(text.removeprefix(_SCHEDULER_PREFIX))
+            raw = decode_base64(text.removeprefix(_SCHEDULER_PREFIX))
             if len(raw) == SECRET_BYTES:
                 _check_secret(raw)
                 return SchedulerKey(raw)
         elif text.startswith(_WORKER_PREFIX):
-            raw = parse_base64(text.removeprefix(_WORKER_PREFIX))
+            raw = decode_base64(text.removeprefix(_WORKER_PREFIX))
             x509.load_der_x509_certificate(raw[SECRET_BYTES:])
             _check_secret(raw[:SECRET_BYTES])
             return WorkerKey(raw[:SECRET_BYTES], raw[SECRET_BYTES:])
@@ -213,12 +214,12 @@ def _check_secret(secret: bytes) -> None:
         raise ConfigError("the cluster key is all zeros, which is insecure: generate a new one")
 
 
-def base64_text(raw: bytes) -> str:
+def encode_base64(raw: bytes) -> str:
     """Encode bytes as unpadded URL-safe base64."""
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
 
 
-def parse_base64(text: str) -> bytes:
+def decode_base64(text: str) -> bytes:
     """Decode unpadded URL-safe base64. Raises ValueError."""
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
@@ -235,7 +236,7 @@ class Credentials:
         if "scheduler" in node.roles and not is_scheduler:
             raise ConfigError("a scheduler needs the cluster's scheduler key, but this is a worker key")
         worker_key = key.worker_key if isinstance(key, SchedulerKey) else key
-        worker_authority = Authority(_derive(worker_key.secret, b"worker authority"), "worker")
+        worker_authority = Authority(_derive_secret(worker_key.secret, b"worker authority"), "worker")
         trusted = worker_key.scheduler_certificate
         # A worker that holds the scheduler key proves it with its certificate, and is then trusted like a scheduler to
         # identify users.
@@ -243,12 +244,12 @@ class Credentials:
         if "scheduler" in node.roles:
             # Workers never listen, and schedulers connect only to schedulers. So worker certificates are valid only on
             # incoming connections.
-            self.server: ssl.SSLContext | None = _context(
+            self.server: ssl.SSLContext | None = _create_context(
                 ssl.PROTOCOL_TLS_SERVER, pem, [trusted, worker_authority.certificate.public_bytes(Encoding.DER)]
             )
         else:
             self.server = None
-        self.client = _context(ssl.PROTOCOL_TLS_CLIENT, pem, [trusted])
+        self.client = _create_context(ssl.PROTOCOL_TLS_CLIENT, pem, [trusted])
 
     def identify(self, peer_certificate: bytes | None) -> tuple[int, tuple[Role, ...], Role]:
         """Return a peer's node ID, roles and key type from its DER certificate, which OpenSSL has already verified.
@@ -277,7 +278,7 @@ class Credentials:
         return node_id, roles, key_role  # type: ignore[return-value]  # checked above
 
 
-def _context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLContext:
+def _create_context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLContext:
     """Build a context for mutual TLS 1.3 that presents the certificate in `pem` and trusts only `authorities`."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_3

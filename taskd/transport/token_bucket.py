@@ -27,6 +27,6 @@ class TokenBucket:
         self._tokens -= 1.0
         return True
 
-    def put_back(self) -> None:
+    def refund(self) -> None:
         """Return a previously taken token to the bucket."""
         self._tokens = min(self._burst, self._tokens + 1.0)

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 import pytest
 
-from taskd.errors import message_in
+from taskd.errors import error_message_from_response
 from tests.api.submitting import spec_of
 from tests.support.advice import Remedy
 from tests.support.fake_service import NOW_UTC, FakeService
@@ -182,5 +182,8 @@ def request_of(fields: str) -> dict[str, object]:
 async def test_the_advice_works(service: FakeService, field: str, name: str) -> None:
     remedy = REMEDIES[field][name]
     _, refusal = await service.ask("POST", "/v1/tasks", request_of(remedy.refused))
-    specs = [await spec_of(service, **request_of(fields)) for fields in remedy.inputs_after(message_in(refusal))]
+    specs = [
+        await spec_of(service, **request_of(fields))
+        for fields in remedy.inputs_after(error_message_from_response(refusal))
+    ]
     assert list(map(attrgetter(field), specs)) == remedy.values

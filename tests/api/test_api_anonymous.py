@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.api.server.https import own_certificate, server_context
+from taskd.api.server.https import ensure_self_signed_certificate, server_context
 from taskd.api.server.rate_limits import AnonymousConnections
 
 
@@ -35,19 +35,19 @@ def test_daemons_that_start_at_once_make_one_certificate(tmp_path: Path) -> None
 
         def make(directory: Path = directory, begin: threading.Barrier = begin) -> None:
             begin.wait()
-            own_certificate(directory)
+            ensure_self_signed_certificate(directory)
 
         makers = [threading.Thread(target=make) for _ in range(4)]
         for maker in makers:
             maker.start()
         for maker in makers:
             maker.join()
-        server_context(*own_certificate(directory))  # The key is the certificate's.
+        server_context(*ensure_self_signed_certificate(directory))  # The key is the certificate's.
 
 
 def test_a_certificate_without_its_key_is_replaced(tmp_path: Path) -> None:
-    certificate, key = own_certificate(tmp_path)
+    certificate, key = ensure_self_signed_certificate(tmp_path)
     before = certificate.read_text()
     key.unlink()
-    server_context(*own_certificate(tmp_path))
+    server_context(*ensure_self_signed_certificate(tmp_path))
     assert certificate.read_text() != before

@@ -153,4 +153,4 @@ def test_no_request_exceeds_the_rights_of_its_role(
         )
     if caller == BOB:
         assert all(service.stored[known] == row for known, row in before.items())
-    assert bool(service.audited) == (route.changes or route.gives_all)
+    assert bool(service.audited) == (route.changes or route.exposes_all_data)

@@ -211,7 +211,7 @@ async def test_a_simple_client_can_send_an_archive_that_is_already_stored(servic
 async def test_a_client_that_stops_reading_an_archive_is_disconnected(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "STALLED_S", 0.01)
+    monkeypatch.setattr(app, "STALL_TIMEOUT_S", 0.01)
     service.archives["name"] = bytes(8 << 20)
     async with connected(service, path) as http:
         http.send("GET", "/v1/files/name")
@@ -454,7 +454,7 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
         monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.05)
         assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
         await other.close()
-        for _ in range(failed_requests.IN_A_ROW):
+        for _ in range(failed_requests.CONSECUTIVE_FAILURES_MIN):
             other = await Http.open(path)
             assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
             await other.close()

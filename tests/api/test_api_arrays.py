@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.endpoints import wait
-from taskd.api.submit.dependencies import WHOLE_TASKS
-from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, entry_id, is_array
+from taskd.api.submit.dependencies import ATOMIC_TASKS_MAX
+from taskd.core.tasks.arrays import BLOCK_ITEMS, ArrayTaskBuilder, array_task_id, is_array
 from taskd.core.tasks.spec import ArraySpec, Condition, Outcome, Report, TaskSpec, TaskState, decode_spec
 from taskd.protocol.messages import id_text
 from tests.api.submitting import refused, spec_of
@@ -32,7 +32,7 @@ def block(*items: Any) -> str:
 async def entries_of(service: FakeService, *numbers: int, **task: Any) -> list[TaskSpec]:
     """What these entries of a new array run."""
     spec = await spec_of(service, **task)
-    entries = Entries(service.submissions[-1][0].id, spec)
+    entries = ArrayTaskBuilder(service.submissions[-1][0].id, spec)
     return [entries.spec(number) for number in numbers]
 
 
@@ -197,11 +197,11 @@ async def test_conditions_that_are_refused(service: FakeService, after: list[str
 
 
 async def test_a_list_whose_tasks_name_each_other_is_not_written_in_parts(service: FakeService) -> None:
-    tasks: list[dict[str, Any]] = [{"argv": ["a"], "name": "first"}, *[{"argv": ["a"]}] * (WHOLE_TASKS - 1)]
+    tasks: list[dict[str, Any]] = [{"argv": ["a"], "name": "first"}, *[{"argv": ["a"]}] * (ATOMIC_TASKS_MAX - 1)]
     tasks[-1] = {"argv": ["a"], "after": ["@first"]}
     status, where, message = await refused(service, {"argv": ["a"]}, *tasks)
-    assert (status, where) == (413, f"[{WHOLE_TASKS}].after[0]")
-    assert f"at most {WHOLE_TASKS} tasks can refer to each other" in message
+    assert (status, where) == (413, f"[{ATOMIC_TASKS_MAX}].after[0]")
+    assert f"at most {ATOMIC_TASKS_MAX} tasks can refer to each other" in message
     assert (await service.ask("POST", "/v1/tasks", tasks))[0] == 200
 
 
@@ -218,7 +218,7 @@ async def test_results_have_a_line_for_each_entry(service: FakeService) -> None:
     assert {line["array"] for line in lines} == {array}
     assert [line["state"] for line in lines] == ["succeeded", "failed", *["queued"] * 57]
     assert (lines[0]["result"], lines[0]["name"], lines[1]["reason"]) == ({"a": 1}, "no 3", "bad")
-    assert lines[57]["id"] == id_text(entry_id(raw_id(array), 60))
+    assert lines[57]["id"] == id_text(array_task_id(raw_id(array), 60))
     assert [line["index"] for line in (await service.ask("GET", f"/v1/tasks/{array[-6:]}.4/results"))[1]] == [4]
     assert [line["array"] for line in (await service.ask("GET", f"/v1/tasks/{await service.add()}/results"))[1]] == [
         None
@@ -353,7 +353,7 @@ async def test_waiting_for_entries_before_they_are_written(service: FakeService)
 
 
 async def test_a_stream_shows_how_far_an_array_is(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wait, "COUNT_S", 0.001)
+    monkeypatch.setattr(wait, "PROGRESS_INTERVAL_S", 0.001)
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-3"}})
     service.counts[raw_id(array)] = COUNT
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [array], "stream": True})
@@ -380,9 +380,13 @@ async def test_a_retried_array_has_the_tasks_that_did_not_succeed(service: FakeS
     rest = await retried(service, array)
     spec = decode_spec(service.stored[raw_id(rest)].spec)
     assert spec.array is not None
-    assert (spec.array.numbers, spec.array.max_concurrent, spec.retry_of) == (((5, 6), (2999, 3000)), 7, raw_id(one))
+    assert (spec.array.index_ranges, spec.array.max_concurrent, spec.retry_of) == (
+        ((5, 6), (2999, 3000)),
+        7,
+        raw_id(one),
+    )
     assert [bool(block) for block in spec.array.items] == [True, False, True]
-    assert Entries(raw_id(rest), spec).spec(3000).argv == ("a", "3000")
+    assert ArrayTaskBuilder(raw_id(rest), spec).spec(3000).argv == ("a", "3000")
 
 
 async def retried(service: FakeService, *ids: str) -> str:
@@ -426,7 +430,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     for any_of_them in (array, one, rest):
         assert await after_of(service, any_of_them, f"{array}.1") == (
             Condition(raw_id(rest)),
-            Condition(entry_id(raw_id(one), 1)),
+            Condition(array_task_id(raw_id(one), 1)),
         )
         lines = (await service.ask("GET", f"/v1/tasks/{any_of_them}/results"))[1]
         assert [(line["index"], line["state"]) for line in lines] == [(number, "succeeded") for number in range(1, 11)]
@@ -434,7 +438,7 @@ async def test_each_number_of_a_retried_array_has_one_newest_result(service: Fak
     # By its number, also what has succeeded runs again, but not for each of two requests at the same time.
     again = decode_spec(service.stored[raw_id(await retried(service, f"{array}.5", f"{one}.1"))].spec)
     assert again.array is not None
-    assert (again.array.numbers, again.retry_of) == (((1, 1), (5, 5)), raw_id(rest))
+    assert (again.array.index_ranges, again.retry_of) == (((1, 1), (5, 5)), raw_id(rest))
     both = [service.ask("POST", "/v1/tasks/retry", {"ids": [f"{array}.7"]}) for _ in range(2)]
     assert [len(answer["ids"]) for _, answer in await asyncio.gather(*both)] == [1, 0]
 

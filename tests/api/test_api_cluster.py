@@ -94,7 +94,7 @@ async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeSe
         service.nodes_by_id[node_id] = view
         service.node_views.append(view)
     assert (await service.ask("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
-    assert service.audited[-1][1].did == "forgot old: 22 (worker), 21 (scheduler)"
+    assert service.audited[-1][1].audit_note == "forgot old: 22 (worker), 21 (scheduler)"
     assert "old" not in [view.name for view in service.node_views]
 
 
@@ -104,7 +104,7 @@ async def test_a_queue_keeps_the_settings_that_a_request_does_not_name(service: 
     assert (await service.ask("PUT", gpu, {"max_concurrent": 8}, ALICE))[0] == 403
     status, answer = await service.ask("PUT", gpu, {"max_concurrent": 8, "priority": 1}, ROOT)
     assert (status, answer["name"], answer["max_concurrent"], answer["priority"]) == (200, "gpu/big", 8, 1)
-    assert service.audited[-1][1].did == 'set queue gpu/big {"max_concurrent":8,"priority":1}'
+    assert service.audited[-1][1].audit_note == 'set queue gpu/big {"max_concurrent":8,"priority":1}'
     status, answer = await service.ask("PUT", gpu, {"paused": True}, ROOT)
     assert (answer["max_concurrent"], answer["paused"], answer["priority"]) == (8, True, 1)
     status, answer = await service.ask("PUT", gpu, {"max_concurrent": None, "paused": False}, ROOT)

@@ -59,8 +59,8 @@ async def test_errors_have_one_form(service: FakeService) -> None:
 
 # -- Relaying ----------------------------------------------------------------------------------------------------------
 
-LEADERS = [route for route in ROUTES if route.by_leader]
-OWN = [route for route in ROUTES if not route.by_leader]
+LEADERS = [route for route in ROUTES if route.needs_leader]
+OWN = [route for route in ROUTES if not route.needs_leader]
 ALL_LOCAL = [route for route in OWN if route.path != "/v1/tasks/{id}/files"]  # That route asks the leader for a name.
 
 
@@ -168,7 +168,7 @@ async def test_every_request_for_a_backup_is_audited(service: FakeService) -> No
     await service.ask("GET", "/v1/backup", caller=ROOT)
     await service.ask("GET", "/v1/backup", caller=ALICE)
     await service.ask("GET", "/v1/backup", caller=ROOT, is_relayed=True)
-    assert [(asked.caller, answered.status, answered.did) for asked, answered in service.audited] == [
+    assert [(asked.caller, answered.status, answered.audit_note) for asked, answered in service.audited] == [
         (ROOT, 200, "downloaded a backup"), (ALICE, 403, ""), (ROOT, 403, ""),
     ]  # fmt: skip
 
@@ -183,8 +183,8 @@ async def test_only_modifying_requests_are_audited(service: FakeService) -> None
         ("/v1/tasks", 200), ("/v1/nodes/8/drain", 403), ("/v1/tasks/cancel", 200),
     ]  # fmt: skip
     task = json.loads(service.audited[0][1].body)["ids"][0]
-    assert service.audited[0][1].did == f"submitted {task}"
-    assert service.audited[2][1].did == f"cancelled {task}"
+    assert service.audited[0][1].audit_note == f"submitted {task}"
+    assert service.audited[2][1].audit_note == f"cancelled {task}"
 
 
 @pytest.mark.parametrize(

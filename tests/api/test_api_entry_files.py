@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.tasks.arrays import Entries
+from taskd.core.tasks.arrays import ArrayTaskBuilder
 from taskd.core.tasks.counts import items_bytes_of
 from tests.support.fake_service import BOB, FakeService
 
@@ -24,9 +24,9 @@ RETURNS = {"argv": ["true"], "fetch": ["out"]}
 async def test_an_entry_has_only_its_own_archives_and_the_array_names_all(service: FakeService) -> None:
     array = await service.add(ARRAY)
     task = service.submissions[-1][0]
-    files = Entries(task.id, task.spec).spec(2).files
+    files = ArrayTaskBuilder(task.id, task.spec).spec(2).files
     assert files is not None
-    assert files.own == ((LARGE, 0), (JOINED, 6144))
+    assert files.per_task == ((LARGE, 0), (JOINED, 6144))
     assert JOINED.encode() in task.spec_bytes  # The purge searches for it.
     assert items_bytes_of(task.spec) > 500
     for path in (array, f"{array}.2"):

@@ -26,7 +26,7 @@ async def test_standard_input_is_a_part_of_the_task_or_a_file(service: FakeServi
     small, large = (tasks[0].spec for tasks in service.submissions)
     assert (small.input, small.files, small.constraints) == (b"5\n", None, ())
     assert (large.input, large.files, large.constraints) == (b"", FilesSpec(input=SENT), ("files",))
-    assert large.files.needed == (SENT,)
+    assert large.files.required_archives == (SENT,)
     task = await service.add({"argv": ["cat"], "input_file": SENT})
     seen = [(await service.ask("GET", f"/v1/tasks/{task}", caller=user))[1]["input_file"] for user in (ALICE, BOB)]
     assert seen == [SENT, "(hidden)"]

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.dispatch import dispatch, error_response, says_no_leader
+from taskd.api.dispatch import dispatch, error_response, is_no_leader_response
 from taskd.api.endpoints import cluster
-from taskd.api.service import ApiRequest, ApiResponse, Caller, OwnReads
+from taskd.api.service import ApiRequest, ApiResponse, Caller, LocalReads
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import Forbidden, NoLeader, Stopping, TaskdError, Unavailable
 from tests.support.fake_service import ALICE, TERM, FakeService, raw_id
@@ -64,7 +64,7 @@ async def test_a_former_leader_answers_no_leader_to_a_relayed_request(service: F
     service.submit_error = error
     first_id = service.new_task_id()
     response = await dispatch(replace(REQUEST, first_id=first_id), service, is_relayed=True)
-    assert says_no_leader(response)
+    assert is_no_leader_response(response)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ async def test_a_former_leader_answers_no_leader_to_a_relayed_request(service: F
     ],
 )
 def test_no_leader_responses_are_recognised(response: ApiResponse, says: bool) -> None:
-    assert says_no_leader(response) is says
+    assert is_no_leader_response(response) is says
 
 
 async def test_a_retry_that_is_answered_twice_retries_once(service: FakeService, standby: FakeService) -> None:
@@ -142,7 +142,7 @@ READS = ["/v1/tasks/{}", "/v1/tasks/{}/attempts", "/v1/tasks/{}/result", "/v1/ta
 async def test_a_standby_in_sync_answers_for_ended_tasks(
     service: FakeService, standby: FakeService, target: str
 ) -> None:
-    standby.allowed_reads = OwnReads.SETTLED
+    standby.allowed_reads = LocalReads.SETTLED
     done, waiting = await service.add(), await service.add()
     service.end(done)
     assert (await standby.ask("GET", target.format(done)))[0] == 200
@@ -160,7 +160,7 @@ async def test_a_standby_in_sync_answers_for_ended_tasks(
 async def test_a_standby_asks_the_leader_about_a_result_that_may_be_provisional(
     service: FakeService, standby: FakeService
 ) -> None:
-    standby.allowed_reads = OwnReads.SETTLED
+    standby.allowed_reads = LocalReads.SETTLED
     standby.doubted.add(TERM.node_id)
     task = await service.add()
     service.end(task)
@@ -169,7 +169,7 @@ async def test_a_standby_asks_the_leader_about_a_result_that_may_be_provisional(
 
 
 async def test_a_standby_in_sync_answers_waits_for_ended_tasks(service: FakeService, standby: FakeService) -> None:
-    standby.allowed_reads = OwnReads.SETTLED
+    standby.allowed_reads = LocalReads.SETTLED
     one, two = await service.add(), await service.add()
     service.end(one)
     for is_stream in (False, True):
@@ -184,7 +184,7 @@ async def test_a_standby_in_sync_answers_waits_for_ended_tasks(service: FakeServ
 
 
 async def test_a_scheduler_without_a_leader_answers_from_its_store(service: FakeService, standby: FakeService) -> None:
-    standby.allowed_reads, standby.leader = OwnReads.ALL, None
+    standby.allowed_reads, standby.leader = LocalReads.ALL, None
     task = await service.add()
     assert (await standby.ask("GET", "/v1/tasks/last"))[1]["id"] == task
     assert (await standby.ask("GET", f"/v1/tasks/{task[-6:]}/result"))[1]["state"] == "queued"
@@ -199,14 +199,14 @@ async def test_a_scheduler_without_a_leader_answers_from_its_store(service: Fake
 async def test_without_a_leader_an_unknown_task_is_asked_of_another_scheduler(
     service: FakeService, standby: FakeService
 ) -> None:
-    standby.allowed_reads, standby.stored = OwnReads.ALL, {}
+    standby.allowed_reads, standby.stored = LocalReads.ALL, {}
     task = await service.add()
     assert (await standby.ask("GET", f"/v1/tasks/{task}"))[1]["id"] == task
     assert len(standby.relayed) == 1
 
 
 async def test_only_the_leader_accepts_writes(service: FakeService, standby: FakeService) -> None:
-    standby.allowed_reads, standby.leader = OwnReads.ALL, None
+    standby.allowed_reads, standby.leader = LocalReads.ALL, None
     task = await service.add()
     for target in ("/v1/tasks", f"/v1/tasks/{task}/cancel", "/v1/tasks/cancel"):
         status, answer = await standby.ask("POST", target, {"argv": ["true"]} if target == "/v1/tasks" else {})

@@ -64,7 +64,7 @@ async def test_entries_that_were_retried_are_left_out() -> None:
 
 async def test_a_flood_of_other_failures_does_not_hide_my_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "FAILURES_MAX", 2)
-    monkeypatch.setattr(live, "FAILURES_AT_ONCE", 2)
+    monkeypatch.setattr(live, "FAILURES_BATCH_SIZE", 2)
     service = FakeService()
     for task in await service.add(), *[await service.add({"argv": ["./flood"]}, BOB) for _ in range(5)]:
         service.start(task)

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from taskd.cli.commands.list import took_s
+from taskd.cli.commands.list import elapsed_s
 from taskd.core.tasks.spec import FilesSpec, Outcome, ProjectSpec, Report, TaskState
-from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, id_text
+from taskd.protocol.messages import AttemptOrigin, DirectorySnapshot, SnapshotStatus, id_text
 from taskd.schema.tasks import TaskView
 from tests.support.fake_service import BOB, ROOT, FakeService
 
@@ -18,11 +18,11 @@ NEW = "b" * 64
 TASK = {"argv": ["./sim"], "send": [OLD], "fetch": ["out"], "resume": True}
 
 
-async def failed(service: FakeService, task: dict[str, Any], copy: CheckpointCopy | None = None) -> str:
+async def failed(service: FakeService, task: dict[str, Any], copy: DirectorySnapshot | None = None) -> str:
     task_id = await service.add(task)
     service.end(
         task_id,
-        Report(exit_code=1, copies=CopyStatus(AttemptOrigin("beginning", "", ""), copy) if copy else None),
+        Report(exit_code=1, snapshots=SnapshotStatus(AttemptOrigin("beginning", "", ""), copy) if copy else None),
         Outcome.EXIT_NONZERO,
         TaskState.FAILED,
     )
@@ -45,7 +45,7 @@ async def test_the_time_includes_the_attempts_that_a_task_continues(
     _, (ended,) = await service.ask("GET", f"/v1/tasks/{task}/results")
     _, view = await service.ask("GET", f"/v1/tasks/{task}")
     assert running["seconds"] == ended["seconds"] == earlier_s + 60
-    assert took_s(msgspec.convert(view, TaskView), service.now) == earlier_s + 60
+    assert elapsed_s(msgspec.convert(view, TaskView), service.now) == earlier_s + 60
 
 
 async def test_the_constraints_of_a_project_are_replaced_with_its_files(service: FakeService) -> None:
@@ -92,7 +92,7 @@ async def test_other_files_are_checked_like_a_submission(
 async def test_a_checkpoint_is_an_archive_that_only_its_owner_sees(
     service: FakeService, name: str, is_used: bool
 ) -> None:
-    task = await failed(service, TASK, CheckpointCopy(1, name, (), OLD, 10240, 1.0, 1.0, is_final=True))
+    task = await failed(service, TASK, DirectorySnapshot(1, name, (), OLD, 10240, 1.0, 1.0, is_final=True))
     (again,) = (await service.ask("POST", f"/v1/tasks/{task}/retry"))[1]["ids"]
     _, answer = await service.ask("GET", f"/v1/tasks/{again}/checkpoint")
     assert bool(answer["snapshots"]) == is_used
@@ -109,8 +109,8 @@ async def test_a_task_that_resumes_is_not_retried_twice_at_once(service: FakeSer
 async def test_a_checkpoint_survives_a_retry_that_was_cancelled_before_the_entry_ran(service: FakeService) -> None:
     sweep = await service.add({**TASK, "array": {"numbers": "1"}})
     (entry,) = service.write(sweep, 1)
-    copy = CheckpointCopy(1, NEW, (), OLD, 10240, 1.0, 1.0, is_final=True)
-    report = Report(exit_code=1, copies=CopyStatus(AttemptOrigin("beginning", "", ""), copy))
+    copy = DirectorySnapshot(1, NEW, (), OLD, 10240, 1.0, 1.0, is_final=True)
+    report = Report(exit_code=1, snapshots=SnapshotStatus(AttemptOrigin("beginning", "", ""), copy))
     service.end(entry, report, Outcome.EXIT_NONZERO, TaskState.FAILED)
     service.change(sweep, TaskState.FAILED)
 
@@ -119,7 +119,7 @@ async def test_a_checkpoint_survives_a_retry_that_was_cancelled_before_the_entry
         assert status == 200, answer
         return id_text(service.submissions[-1][0].id)
 
-    service.change(await retry(), TaskState.CANCELLED, cancel_wanted=True)
+    service.change(await retry(), TaskState.CANCELLED, cancel_requested=True)
     (entry,) = service.write(await retry(), 1)
     _, checkpoint = await service.ask("GET", f"/v1/tasks/{entry}/checkpoint")
     assert [it["index"] for it in checkpoint["snapshots"]] == [NEW]

@@ -13,7 +13,7 @@ from taskd.api.dispatch import dispatch
 from taskd.api.endpoints.schedules import start_run
 from taskd.api.server import unix_auth
 from taskd.api.service import ApiRequest, Caller
-from taskd.core.events import RunLeftOut
+from taskd.core.events import RunNotStarted
 from taskd.core.tasks.schedule import ScheduledRun, watermark_name
 from taskd.core.tasks.spec import Outcome, TaskState, decode_spec
 from taskd.errors import FilesMissing, Overloaded
@@ -99,7 +99,7 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
     assert len(made) == 2
     assert int.from_bytes(made[0][:6]) == (NOW_UTC + 10) * 1000
     assert {decode_spec(row.spec).owner for row in service.stored.values()} == {"alice"}
-    assert await start_run(second, service) == RunLeftOut(second, "skipped", "the previous run had not ended")
+    assert await start_run(second, service) == RunNotStarted(second, "skipped", "the previous run had not ended")
 
 
 async def test_a_run_does_not_wait_for_a_deferred_failure(service: FakeService) -> None:
@@ -129,7 +129,7 @@ async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeSe
     service.submit_error = Overloaded()
     assert await start_run(run, service) is None
     service.submit_error = FilesMissing(["0" * 64])
-    assert await start_run(run, service) == RunLeftOut(run, "failed", service.submit_error.message)
+    assert await start_run(run, service) == RunNotStarted(run, "failed", service.submit_error.message)
 
 
 async def from_a_worker(service: FakeService, method: str, target: str, body: Any, caller: Caller = ALICE) -> None:
@@ -236,8 +236,8 @@ async def test_a_task_cannot_add_change_or_resume_a_schedule(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stolen token may have submitted the task, and the schedule would not end with that token."""
-    monkeypatch.setattr(Leases, "of", lambda _self, _user: Lease("alice", "scheduler"))
-    task = unix_auth._owner_of("taskd-task-01")
+    monkeypatch.setattr(Leases, "get", lambda _self, _user: Lease("alice", "scheduler"))
+    task = unix_auth._caller_for_pool_user("taskd-task-01")
     assert (await service.ask("PUT", PATH, {**NIGHTLY, "paused": True}))[0] == 200
     for path in (PATH, "/v1/schedules/new"):
         status, answer = await service.ask("PUT", path, NIGHTLY, task)

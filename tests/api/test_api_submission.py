@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from taskd.api.bodies import TASKS_MAX, refuse_duplicates, split_list
+from taskd.api.bodies import TASKS_MAX, reject_duplicate_keys, split_list
 from taskd.api.ids import KEY_AGE_MS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
@@ -564,7 +564,7 @@ def test_a_duplicate_key_is_found_without_comparing_all_keys_with_each_other() -
 
     names = [*map(str, range(1000)), "999"]
     with pytest.raises(InvalidRequest, match="'999' twice"):
-        refuse_duplicates([(Key(name), None) for name in names])
+        reject_duplicate_keys([(Key(name), None) for name in names])
     assert compared < 2 * len(names)
 
 

@@ -437,7 +437,7 @@ async def test_bounds_of_ids(service: FakeService, monkeypatch: pytest.MonkeyPat
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": ids}))[0] == 413
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-4"}})
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{array}.1-4"]}))[0] == 413
-    monkeypatch.setattr(selection, "ENDINGS_MAX", 1)
+    monkeypatch.setattr(selection, "SHORT_IDS_MAX", 1)
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"ids": [ids[0][-6:], ids[1][-6:]]})
     assert (status, error(answer)) == (413, ("too_large", "ids[1]"))
 
@@ -445,7 +445,7 @@ async def test_bounds_of_ids(service: FakeService, monkeypatch: pytest.MonkeyPat
 async def test_a_selection_of_many_goes_on_from_its_cursor(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selection, "ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(selection, "ROW_BATCH_SIZE", 2)
     monkeypatch.setattr(retry, "SELECTED_MAX", 4)
     ids = [await service.add() for _ in range(7)]
     for task in ids:
@@ -485,7 +485,7 @@ async def test_a_body_is_refused_where_it_would_be_ignored(service: FakeService)
 async def test_an_error_after_the_first_batch_leaves_a_cursor(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selection, "ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(selection, "ROW_BATCH_SIZE", 2)
     ids = [await service.add() for _ in range(3)]
     cancel = service.cancel
 

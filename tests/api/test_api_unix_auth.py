@@ -121,7 +121,7 @@ async def test_groups_that_are_made_later_count_soon(groups: dict[str, int], mon
     with pytest.raises(Forbidden):
         await entrance.admit(peer)
     groups["taskd"] = MEMBERS
-    now += user_directory.KNOWN_FOR_S
+    now += user_directory.CACHE_TTL_S
     assert await entrance.admit(peer) == Caller(str(STRANGER), False)
 
 
@@ -235,10 +235,10 @@ def test_a_busy_socket_is_alive(path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         waiting.append(client)
         code = client.connect_ex(os.fspath(path))
     assert code == errno.EAGAIN
-    assert paths.answers(str(path))
+    assert paths.is_listening(str(path))
     for client in (*waiting, listener):
         client.close()
-    assert not paths.answers(str(path))
+    assert not paths.is_listening(str(path))
 
 
 def make_file(path: Path) -> Path:

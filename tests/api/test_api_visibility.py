@@ -9,8 +9,8 @@ import pytest
 
 from taskd.api.route import Route
 from taskd.api.routes import ROUTES
-from taskd.api.service import Caller, OwnReads
-from taskd.api.visibility import visible
+from taskd.api.service import Caller, LocalReads
+from taskd.api.visibility import redact_row
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Record, Report, ReturnedFiles, TaskState, decode_record, encode
 from taskd.protocol.messages import AttemptOrigin
 from taskd.schema.cluster import EventView
@@ -118,7 +118,7 @@ async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
     assert ARCHIVE not in told
     assert "something went wrong inside taskd; its log" not in told
     if route.reads is not None:  # A standby answers this too.
-        service.is_leader, service.allowed_reads = False, OwnReads.ALL
+        service.is_leader, service.allowed_reads = False, LocalReads.ALL
         assert WORD not in await answers(route, service, names, BOB)
 
 
@@ -142,7 +142,7 @@ async def test_why_the_task_of_another_user_has_ended_is_hidden() -> None:
     service = FakeService()
     row = service.stored[raw_id(await service.add())]
     row = msgspec.structs.replace(row, record=encode(Record([], reason=WORD, reason_code="dependency")))
-    record = decode_record(visible(row, BOB.user).record)
+    record = decode_record(redact_row(row, BOB.user).record)
     assert (record.reason, record.reason_code) == ("", "")
 
 

@@ -13,7 +13,7 @@ from typing import Any, cast
 from msgspec import Struct, inspect
 from msgspec.structs import replace
 
-from taskd.api.visibility import _visible_change, _visible_event, _visible_node_task, visible
+from taskd.api.visibility import _redact_change, _redact_event, _redact_node_task, redact_row
 from taskd.core.effects import Change
 from taskd.core.tasks.spec import Record, TaskSpec, decode_record, decode_spec, encode
 from taskd.protocol.messages import TaskRow
@@ -72,7 +72,7 @@ def differing_fields(first: Any, second: Any, path: str = "") -> Iterator[str]:
 
 def redacted_rows() -> list[TaskRow]:
     parts = zip(examples(TaskRow), examples(TaskSpec), examples(Record), strict=True)
-    return [visible(replace(row, spec=encode(spec), record=encode(record)), VIEWER) for row, spec, record in parts]
+    return [redact_row(replace(row, spec=encode(spec), record=encode(record)), VIEWER) for row, spec, record in parts]
 
 
 def test_public_fields_of_a_row() -> None:
@@ -93,21 +93,21 @@ def test_public_fields_of_a_spec() -> None:
 def test_public_fields_of_a_record() -> None:
     records = [decode_record(row.record) for row in redacted_rows()]
     assert set(differing_fields(*records)) == {
-        "cancel_wanted", "due_utc", "attempts.number", "attempts.term", "attempts.lsn", "attempts.worker",
+        "cancel_requested", "due_utc", "attempts.number", "attempts.term", "attempts.lsn", "attempts.worker",
         "attempts.dispatched_utc", "attempts.started_utc", "attempts.ended_utc", "attempts.outcome",
     }  # fmt: skip
 
 
 def test_public_fields_of_a_change() -> None:
-    changes = [_visible_change(change, VIEWER) for change in examples(Change)]
+    changes = [_redact_change(change, VIEWER) for change in examples(Change)]
     assert set(differing_fields(*changes)) == {"id", "state", "at_utc", "attempt", "worker", "commit_id", "owner"}
 
 
 def test_public_fields_of_an_event() -> None:
-    events = [_visible_event(event, VIEWER) for event in examples(EventView)]
+    events = [_redact_event(event, VIEWER) for event in examples(EventView)]
     assert set(differing_fields(*events)) == {"kind", "at", "id", "node_id", "owner"}
 
 
 def test_public_fields_of_a_running_task() -> None:
-    tasks = [_visible_node_task(task, VIEWER) for task in examples(NodeTask)]
+    tasks = [_redact_node_task(task, VIEWER) for task in examples(NodeTask)]
     assert set(differing_fields(*tasks)) == {"id", "owner"}

@@ -270,7 +270,7 @@ async def test_a_submission_that_streams(service: FakeService) -> None:
 
 
 async def test_many_results_come_in_order_of_their_end(service: FakeService) -> None:
-    ids = [await service.add({"type": "a"}) for _ in range(3 * wait.RESULTS_AT_ONCE + 1)]
+    ids = [await service.add({"type": "a"}) for _ in range(3 * wait.RESULTS_PER_CHUNK + 1)]
     for number, task in enumerate(ids):
         service.end(task, Report(result=b"%d" % number))
     status, lines = await service.ask("POST", "/v1/tasks/wait", {"ids": ids, "stream": True}, ALICE)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from taskd.api.error_messages import in_words
+from taskd.api.error_messages import humanize_message
 from taskd.schema import tasks as types
 
 
@@ -45,11 +45,11 @@ ROWS: list[tuple[object, object, str]] = [
 def test_decoder_errors_are_translated(type_: object, value: object, words: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(msgspec.json.encode(value), type=type_)
-    assert in_words(str(caught.value)) == words
+    assert humanize_message(str(caught.value)) == words
 
 
 def test_an_unknown_message_is_unchanged() -> None:
-    assert in_words("Something new") == "Something new"
+    assert humanize_message("Something new") == "Something new"
 
 
 def test_every_request_pattern_has_a_description() -> None:

@@ -44,7 +44,7 @@ async def test_without_more_requests_the_problem_ends(service: FakeService, monk
     now = 100.0
     monkeypatch.setattr(failed_requests, "monotonic", lambda: now)
     await submit(service, Unavailable(), 3)
-    now += failed_requests.LISTED_S
+    now += failed_requests.REPORT_FOR_S
     assert service.failures.problems() == []
     await submit(service, Unavailable(), 1)
     assert service.failures.problems(), "this is the fourth failure in a row"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.api.server.rate_limits import BURST_S, USERS_KEPT, UserLimits
+from taskd.api.server.rate_limits import BUCKETS_MAX, BURST_S, UserLimits
 
 
 def test_a_user_who_asks_too_often_waits_and_others_do_not() -> None:
@@ -26,6 +26,6 @@ def test_a_slow_rate_lets_one_through() -> None:
 
 def test_users_who_are_quiet_are_forgotten() -> None:
     user_limits = UserLimits(1)
-    for number in range(10 * USERS_KEPT):
+    for number in range(10 * BUCKETS_MAX):
         user_limits.take(f"user {number}", float(number))
-    assert len(user_limits._buckets) == USERS_KEPT
+    assert len(user_limits._buckets) == BUCKETS_MAX

@@ -98,7 +98,7 @@ def is_restricted(route: Route) -> bool:
 async def test_the_right_is_checked_before_the_body_is_decoded(service: FakeService) -> None:
     task_id = await service.add()
     for route in ROUTES:
-        if route.body is not None and (is_restricted(route) or route.changes):
+        if route.body is not None and (is_restricted(route) or route.is_mutating):
             caller = BOB if is_restricted(route) else READER
             status, _ = await service.ask(route.method, route.path.replace("{id}", task_id), b"not JSON", caller)
             assert status == 403, route.path

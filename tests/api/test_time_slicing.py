@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from taskd.api import time_slicing as turns_module
-from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
+from taskd.api.time_slicing import SMALL_BATCH_ITEMS, FairShare, TimeSlicer
 
 
 async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,10 +31,10 @@ async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.Monkey
 
 
 async def test_a_few_items_do_not_wait_for_a_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns_module, "FEW_S_MAX", 60.0)
+    monkeypatch.setattr(turns_module, "SMALL_BATCH_S_MAX", 60.0)
     time_slicer = TimeSlicer()
-    async with time_slicer._turn:
-        assert await time_slicer.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))
+    async with time_slicer._step_lock:
+        assert await time_slicer.each(abs, range(-SMALL_BATCH_ITEMS, 0)) == list(range(SMALL_BATCH_ITEMS, 0, -1))
 
 
 async def _turns_of_the_loop() -> None:
@@ -73,7 +73,7 @@ async def test_a_cancelled_waiter_releases_its_share(is_granted: bool) -> None:
     room = FairShare(size=1, share=1)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(room.hold("a", 1))
-        waiting = asyncio.create_task(room.take("b", 1))
+        waiting = asyncio.create_task(room.acquire("b", 1))
         await asyncio.sleep(0)
         if is_granted:
             await stack.aclose()
@@ -87,9 +87,9 @@ async def test_a_cancelled_waiter_releases_its_share(is_granted: bool) -> None:
 async def test_a_cancelled_waiter_does_not_block_the_queue() -> None:
     room = FairShare(size=10, share=10)
     async with room.hold("a", 6):
-        large = asyncio.create_task(room.take("b", 5))
+        large = asyncio.create_task(room.acquire("b", 5))
         await asyncio.sleep(0)
-        small = asyncio.create_task(room.take("c", 4))
+        small = asyncio.create_task(room.acquire("c", 4))
         await asyncio.sleep(0)
         large.cancel()
         await _turns_of_the_loop()

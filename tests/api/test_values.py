@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.util.formats.limits import DURATION_S_MAX
-from taskd.util.formats.sizes import SIZE_BYTES_MAX, format_size, size_bytes
+from taskd.util.formats.sizes import SIZE_BYTES_MAX, format_size, parse_size_bytes
 from taskd.util.formats.values import (
-    duration_s,
     format_duration,
     format_instant,
-    instant_utc,
+    parse_duration_s,
+    parse_time_utc,
 )
 
 NOW_UTC = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC).timestamp()
@@ -48,7 +48,7 @@ def utc(*parts: int) -> float:
     ],
 )
 def test_durations(text: str, seconds: float) -> None:
-    assert duration_s(text) == pytest.approx(seconds)
+    assert parse_duration_s(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
@@ -75,13 +75,13 @@ def test_durations(text: str, seconds: float) -> None:
 )
 def test_invalid_durations_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration: use a number of seconds, or a value such as"):
-        duration_s(text)
+        parse_duration_s(text)
 
 
 @pytest.mark.parametrize("text", ["11y", "3661d", "9" * 20])
 def test_durations_beyond_the_bound(text: str) -> None:
     with pytest.raises(ValueError, match=r"ten years|is not a duration"):
-        duration_s(text)
+        parse_duration_s(text)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_durations_written(seconds: float, text: str) -> None:
 
 @given(st.floats(0, DURATION_S_MAX))
 def test_a_written_duration_reads_as_nearly_the_same(seconds: float) -> None:
-    assert duration_s(format_duration(seconds)) == pytest.approx(seconds, rel=0.06, abs=0.001)
+    assert parse_duration_s(format_duration(seconds)) == pytest.approx(seconds, rel=0.06, abs=0.001)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_a_written_duration_reads_as_nearly_the_same(seconds: float) -> None:
     ],
 )
 def test_sizes(text: str, size: int) -> None:
-    assert size_bytes(text) == size
+    assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize(
@@ -141,12 +141,12 @@ def test_sizes(text: str, size: int) -> None:
 )
 def test_invalid_sizes_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size: use a number of bytes, or a value such as"):
-        size_bytes(text)
+        parse_size_bytes(text)
 
 
 def test_a_size_beyond_the_bound() -> None:
     with pytest.raises(ValueError, match="at most 1 PiB"):
-        size_bytes("2PiB")
+        parse_size_bytes("2PiB")
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_sizes_written(size: int, text: str) -> None:
 
 @given(st.integers(0, SIZE_BYTES_MAX))
 def test_a_written_size_reads_as_nearly_the_same(size: int) -> None:
-    assert size_bytes(format_size(size)) == pytest.approx(size, rel=0.006)
+    assert parse_size_bytes(format_size(size)) == pytest.approx(size, rel=0.006)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_a_written_size_reads_as_nearly_the_same(size: int) -> None:
     ],
 )
 def test_instants(text: str, seconds: float) -> None:
-    assert instant_utc(text, NOW_UTC) == pytest.approx(seconds)
+    assert parse_time_utc(text, NOW_UTC) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
@@ -211,33 +211,33 @@ def test_instants(text: str, seconds: float) -> None:
 )
 def test_invalid_instants_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not a point in time|is not a duration"):
-        instant_utc(text, NOW_UTC)
+        parse_time_utc(text, NOW_UTC)
 
 
 def test_instants_out_of_bounds() -> None:
     with pytest.raises(ValueError, match="before 1970"):
-        instant_utc("1969-12-31T23:59:59Z", NOW_UTC)
+        parse_time_utc("1969-12-31T23:59:59Z", NOW_UTC)
     with pytest.raises(ValueError, match="the year 5138"):
-        instant_utc("@1767225600000", NOW_UTC)
+        parse_time_utc("@1767225600000", NOW_UTC)
 
 
 def test_a_zone_counts_where_the_text_names_none() -> None:
     berlin = ZoneInfo("Europe/Berlin")
-    assert instant_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
-    assert instant_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
-    assert instant_utc("2026-07-01 09:00Z", NOW_UTC, berlin) == utc(2026, 7, 1, 9)
+    assert parse_time_utc("2026-03-01 09:00", NOW_UTC, berlin) == utc(2026, 3, 1, 8)
+    assert parse_time_utc("2026-07-01 09:00", NOW_UTC, berlin) == utc(2026, 7, 1, 7)
+    assert parse_time_utc("2026-07-01 09:00Z", NOW_UTC, berlin) == utc(2026, 7, 1, 9)
     # Across the change to summer time on 29 March 2026, "tomorrow 09:00" is what the clock on the wall says then.
-    assert instant_utc("tomorrow 09:00", utc(2026, 3, 28, 12), berlin) == utc(2026, 3, 29, 7)
+    assert parse_time_utc("tomorrow 09:00", utc(2026, 3, 28, 12), berlin) == utc(2026, 3, 29, 7)
     # Late in the evening of UTC, tomorrow has begun in Berlin.
-    assert instant_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
+    assert parse_time_utc("today 09:00", utc(2026, 3, 1, 23, 30), berlin) == utc(2026, 3, 2, 8)
 
 
 def test_the_local_zone_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     try:
-        assert instant_utc("2026-07-01 09:00", NOW_UTC, None) == utc(2026, 7, 1, 13)
-        assert instant_utc("today 09:00", NOW_UTC, None) == utc(2026, 3, 1, 14)
+        assert parse_time_utc("2026-07-01 09:00", NOW_UTC, None) == utc(2026, 7, 1, 13)
+        assert parse_time_utc("today 09:00", NOW_UTC, None) == utc(2026, 3, 1, 14)
         assert format_instant(NOW_UTC, None) == "2026-03-01T07:00:00-05:00"
     finally:
         monkeypatch.undo()
@@ -251,4 +251,4 @@ def test_instants_written() -> None:
 
 @given(st.integers(0, 4_000_000_000))
 def test_a_written_instant_reads_the_same(seconds: int) -> None:
-    assert instant_utc(format_instant(seconds), NOW_UTC) == seconds
+    assert parse_time_utc(format_instant(seconds), NOW_UTC) == seconds

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 from taskd.transport.connection import BANNER
-from taskd.transport.tls import Authority, Credentials, Key, SchedulerKey, _derive
+from taskd.transport.tls import Authority, Credentials, Key, SchedulerKey, _derive_secret
 from taskd.util.system.linux import memfd_create
 
 WAIT_S = 20.0
@@ -141,7 +141,7 @@ def authority_of(key: Key, node: msg.NodeInfo) -> Authority:
     if isinstance(key, SchedulerKey) and "scheduler" in node.roles:
         return key.authority
     secret = key.worker_key.secret if isinstance(key, SchedulerKey) else key.secret
-    return Authority(_derive(secret, b"worker authority"), "worker")
+    return Authority(_derive_secret(secret, b"worker authority"), "worker")
 
 
 def show(context: ssl.SSLContext, pem: bytes) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pwd
 import socket
 
-from taskd.dashboard.socket_owner import user_of
+from taskd.dashboard.socket_owner import peer_uid
 from tests.support.cluster import LOOPBACK, Daemon
 from tests.support.handler_stage import python_for_everybody
 from tests.support.stage import USER, WAIT_S, needs_root, open_directory
@@ -23,6 +23,6 @@ def test_a_local_service_sees_the_task_user() -> None:
             service.settimeout(WAIT_S)
             connection, address = service.accept()
             with connection:
-                assert user_of(address, service.getsockname()) == pwd.getpwnam(USER).pw_uid
+                assert peer_uid(address, service.getsockname()) == pwd.getpwnam(USER).pw_uid
         finally:
             daemon.stop()

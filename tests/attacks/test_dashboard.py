@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from taskd.dashboard.session import CODE_S
-from taskd.dashboard.socket_owner import user_of
+from taskd.dashboard.session import CODE_TTL_S
+from taskd.dashboard.socket_owner import peer_uid
 from tests.support.gateways import Dashboard, dashboard
 from tests.support.stage import USER, needs_root
 
@@ -71,10 +71,10 @@ def test_a_closed_connection_is_not_taken_for_one_of_root() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as client:
             remote = client.getsockname()
-            assert user_of(remote, listener.getsockname()) == os.geteuid()
+            assert peer_uid(remote, listener.getsockname()) == os.geteuid()
             client.sendall(b"GET / HTTP/1.1\r\n\r\n")
-        assert user_of(remote, listener.getsockname()) is None
-    assert user_of(("127.0.0.1", 1), ("127.0.0.1", 2)) is None
+        assert peer_uid(remote, listener.getsockname()) is None
+    assert peer_uid(("127.0.0.1", 1), ("127.0.0.1", 2)) is None
 
 
 async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
     assert lab.said == [], "the new one still works"
     old = lab.code
     now = asyncio.get_running_loop().time()
-    monkeypatch.setattr("taskd.dashboard.gateway._now", lambda: now + CODE_S + 1)
+    monkeypatch.setattr("taskd.dashboard.gateway._now", lambda: now + CODE_TTL_S + 1)
     assert await lab.sign_in(old) is None
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import taskd
-from taskd.cli.commands.doctor_service import look_at_installation
+from taskd.cli.commands.doctor_service import check_installation
 from taskd.errors import ConfigError
 from taskd.install.linked_code import check_linked_code
 from tests.support.cluster import eventually, is_listening
@@ -52,7 +52,9 @@ def python(place: Path, code: str, *arguments: str | Path) -> subprocess.Complet
 def install(place: Path) -> subprocess.CompletedProcess[str]:
     """Install the service from that environment into `image`, although it is in a directory that units hide."""
     (place / "image").mkdir(exist_ok=True)
-    code = "from taskd.install import unit_files; unit_files._HIDDEN = (); from taskd.cli.main import main; main()"
+    code = (
+        "from taskd.install import unit_files; unit_files._HIDDEN_PATHS = (); from taskd.cli.main import main; main()"
+    )
     return python(place, code, "install", "--role", "worker", "--root", place / "image")
 
 
@@ -80,7 +82,7 @@ def test_the_installer_refuses_it_and_doctor_finds_it(place: Path, kind: str) ->
     words = f"{place}/checkout can be changed by users other than root"
     refused = install(place)
     assert (refused.returncode != 0, words in refused.stderr) == (True, True), refused.stderr
-    findings = look_at_installation("", is_system=True, root=place / "image")
+    findings = check_installation("", is_system=True, root=place / "image")
     assert [it.level for it in findings if words in it.text] == ["fail"]
 
 

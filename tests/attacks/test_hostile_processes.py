@@ -180,7 +180,7 @@ async def test_the_process_of_http_calls_cannot_block_the_worker(
                 await asyncio.wait_for(calls.call(new_key(), spec), 1.5)
         assert len(os.listdir("/proc/self/fd")) < DESCRIPTORS_MAX
     finally:
-        ends = [process.gone for process in calls._processes]
+        ends = [process.exited for process in calls._processes]
         await calls.close()
         await asyncio.gather(*ends)  # One that blocks its shim ends only when the supervisor notices that.
         await supervisor.close()

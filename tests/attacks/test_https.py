@@ -115,16 +115,16 @@ class Target:
         self.daemon = Daemon(directory / "node", directory / "key", "scheduler,worker", "--node-id", "7", env=env)
         now_utc = time.time()
         self.words = {
-            "USER": self.tokens.make("laptop", "ana", "user", now_utc, 0.0),
-            "ADMIN": self.tokens.make("desk", "root", "admin", now_utc, 0.0),
-            "READER": self.tokens.make("board", "board", "read-only", now_utc, 0.0),
-            "GONE": self.tokens.make("lost", "ana", "user", now_utc, 0.0),
+            "USER": self.tokens.create("laptop", "ana", "user", now_utc, 0.0),
+            "ADMIN": self.tokens.create("desk", "root", "admin", now_utc, 0.0),
+            "READER": self.tokens.create("board", "board", "read-only", now_utc, 0.0),
+            "GONE": self.tokens.create("lost", "ana", "user", now_utc, 0.0),
         }
         self.tokens.revoke("lost")
         self.words["HALF"] = self.words["USER"][:-8]
         self.words["UPPER"] = self.words["USER"].swapcase()
         self.words["DIGEST"] = self.tokens.load()[0].sha256
-        self.words["OLD"] = self.tokens.make("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
+        self.words["OLD"] = self.tokens.create("old", "ana", "user", now_utc - 100.0, now_utc - 1.0)
 
     def connect(self, host: str = "") -> socket.socket:
         """TCP only."""
@@ -208,7 +208,7 @@ def test_many_guesses_are_refused_and_a_right_token_is_not(target: Target) -> No
 
 
 def test_a_token_counts_from_when_it_is_made_until_it_is_revoked(target: Target) -> None:
-    target.words["NEW"] = target.tokens.make("new", "eva", "user", time.time(), 0.0)
+    target.words["NEW"] = target.tokens.create("new", "eva", "user", time.time(), 0.0)
     assert target.ask(submit(argv=["true"]), "NEW")[0] == 200
     target.tokens.revoke("new")
     assert target.ask(get("/v1/tasks"), "NEW")[0] == 401
@@ -218,9 +218,9 @@ def test_only_the_user_who_asks_too_often_is_slowed_down(tmp_path: Path, request
     target = Target(tmp_path, requests_per_s=2)  # A rate that the busiest machine still exceeds.
     target.daemon.start()
     request.addfinalizer(target.daemon.stop)
-    target.words["LOUD"] = target.tokens.make("loud", "max", "user", time.time(), 0.0)
+    target.words["LOUD"] = target.tokens.create("loud", "max", "user", time.time(), 0.0)
     # Not root, who may have used up the rate while waiting for the daemon to start.
-    target.words["ADMIN"] = target.tokens.make("office", "ida", "admin", time.time(), 0.0)
+    target.words["ADMIN"] = target.tokens.create("office", "ida", "admin", time.time(), 0.0)
     question = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
     answer = b""
     with closing(target.open()) as peer:
@@ -285,7 +285,7 @@ def open_events(target: Target, name: str, lifetime_s: float) -> tuple[ssl.SSLSo
     If the machine is so busy that the token expires first, the next token lives twice as long.
     """
     end_s = time.time() + lifetime_s
-    secret = target.tokens.make(name, "eve", "read-only", time.time(), end_s)
+    secret = target.tokens.create(name, "eve", "read-only", time.time(), end_s)
     peer = target.open()
     peer.sendall(get("/v1/events", f"Authorization: Bearer {secret}"))
     heard = b""

@@ -74,10 +74,10 @@ class Listener:
     def remove_hint(self, node_id: int, name: str) -> None:
         self.removed.append(name)
 
-    def add_stranger(self, address: str, cluster: str = "") -> None:
+    def add_foreign_node(self, address: str, cluster: str = "") -> None:
         pass
 
-    def add_twin(self, addresses: Sequence[str]) -> None:
+    def add_duplicate_node(self, addresses: Sequence[str]) -> None:
         self.told.put_nowait((-1, len(addresses)))
 
 
@@ -198,7 +198,7 @@ async def test_a_flood_of_announcements_is_listened_to_for_a_moment_only(
     lan: Lan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last one: nobody listens any more afterwards."""
-    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 30)
+    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 30)
     text = "mDNS is not working; only schedulers listed in [network] join will be found"
     async with asyncio.timeout(WAIT_S):
         while text not in lan.lines:

@@ -86,7 +86,7 @@ class Target:
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     directory = tmp_path_factory.mktemp("openapi")
     port, tokens = free_port(), TokenFile(directory / "tokens.json")
-    words = {role: tokens.make(role, role, role, 0.0, 0.0) for role in ("admin", "user", "read-only")}
+    words = {role: tokens.create(role, role, role, 0.0, 0.0) for role in ("admin", "user", "read-only")}
     env = {**LOOPBACK, "TASKD_API_LISTEN": f"127.0.0.1:{port}", "TASKD_API_TOKENS_FILE": str(tokens.path)}
     daemon = Daemon(directory / "node", directory / "key", "scheduler", "--node-id", "7", env=env)
     daemon.start()
@@ -134,7 +134,7 @@ def check(name: str, target: Target, *, is_valid: bool) -> None:
         assert UNAUTHORIZED not in status.values(), status
         if route.needs_admin:
             assert status["user"] == FORBIDDEN
-        if route.needs_admin or route.changes:
+        if route.needs_admin or route.is_mutating:
             assert status["read-only"] == FORBIDDEN
 
     ask()

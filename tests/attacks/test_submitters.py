@@ -46,7 +46,7 @@ class Lab:
         self.cluster.wait_for_workers(1)
         keys = load_keys(self.cluster.key)
         assert keys is not None
-        self.worker_key = keys.of_workers().current
+        self.worker_key = keys.for_workers().current
 
     def close(self) -> None:
         self.cluster.close()

@@ -108,7 +108,7 @@ def store_schedule(daemon: FakeDaemon, owner: str, name: str, **fields: Any) -> 
 
 
 def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: FakeDaemon) -> None:
-    poll = store_schedule(daemon, "ann", "poll", ran_utc=1.0)
+    poll = store_schedule(daemon, "ann", "poll", last_run_utc=1.0)
     skipped = replace(poll, kind="mark", name=watermark_name("dealt", poll), value=b"so", number=2.0)
     daemon.service.named_rows[skipped.key] = skipped
     header, line = taskd("schedules").out.splitlines()
@@ -398,12 +398,12 @@ def test_settings_are_checked_as_a_daemon_would(taskd: Taskd, home: Path, monkey
 @pytest.fixture(autouse=True)
 def _short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody announces anything here: no need to listen for long."""
-    monkeypatch.setattr(doctor_machine, "LISTEN_S", 0.02)
+    monkeypatch.setattr(doctor_machine, "MDNS_LISTEN_S", 0.02)
 
 
 def findings(taskd: Taskd, *options: str) -> tuple[int, dict[str, tuple[str, str]]]:
     ran = taskd("doctor", "--json", *options)
-    return ran.code, {item["what"]: (item["level"], item["text"]) for item in json.loads(ran.out)}
+    return ran.code, {item["subject"]: (item["level"], item["text"]) for item in json.loads(ran.out)}
 
 
 def test_the_doctor_finds_no_problem(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
@@ -483,7 +483,7 @@ def test_the_doctor_fails_for_each_problem_of_the_cluster(taskd: Taskd, daemon: 
 
 
 def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    store_schedule(daemon, "bob", "poll", paused=True, paused_because="bob has left")
+    store_schedule(daemon, "bob", "poll", paused=True, paused_reason="bob has left")
     assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll", "--owner", "bob").err
 
 
@@ -573,7 +573,7 @@ def test_the_doctor_looks_at_the_port(
                 connection.sendall(with_)
 
         daemon.stop()  # While it answers, the port is its own.
-        monkeypatch.setattr(doctor_machine, "PORT_WAIT_S", 0.05)
+        monkeypatch.setattr(doctor_machine, "PORT_TIMEOUT_S", 0.05)
         assert findings(taskd)[1]["port"][0] == "warn", "it waits for its client to speak first"
         with server.accept()[0]:
             pass

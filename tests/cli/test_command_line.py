@@ -48,8 +48,8 @@ def test_the_help_lists_the_commands_of_the_readme_and_the_whole_help_all(taskd:
     def listed(option: str) -> list[str]:
         return re.findall(r"^  ([a-z]+)  ", taskd(option).out, re.MULTILINE)
 
-    assert listed("--help") == list(main.DAILY)
-    assert set(re.findall(r"[$`] ?taskd ([a-z]+)", (ROOT / "README.md").read_text())) <= set(main.DAILY)
+    assert listed("--help") == list(main.COMMON_COMMANDS)
+    assert set(re.findall(r"[$`] ?taskd ([a-z]+)", (ROOT / "README.md").read_text())) <= set(main.COMMON_COMMANDS)
     assert listed("--help-all") == list(main.COMMANDS)
 
 

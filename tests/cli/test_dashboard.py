@@ -87,8 +87,8 @@ def test_without_a_screen_it_prints_the_command_for_the_other_computer(
     monkeypatch.setattr("socket.gethostname", lambda: "lab1")
     monkeypatch.delenv("SSH_CONNECTION", raising=False)
     monkeypatch.setenv("DISPLAY", ":0")
-    assert dashboard._has_screen()
+    assert dashboard._has_display()
     if connection is not None:
         monkeypatch.setenv("SSH_CONNECTION", connection)
-        assert not dashboard._has_screen(), "the browser would open on this machine"
+        assert not dashboard._has_display(), "the browser would open on this machine"
     assert dashboard._ssh_command(7799) == expected

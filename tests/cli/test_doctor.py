@@ -9,26 +9,26 @@ from pathlib import Path
 
 import pytest
 
-from taskd.cli.commands.doctor_machine import Finding, _state, shared_memory
-from taskd.cli.commands.doctor_service import look_at_installation
+from taskd.cli.commands.doctor_machine import Finding, _check_state_dir, check_shared_memory
+from taskd.cli.commands.doctor_service import check_installation
 from taskd.config.settings import Config, NodeSection
 from taskd.install.installed import user_service
-from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
+from taskd.install.unit_files import CONFIG, KEY, system_unit, user_unit, user_unit_text
 from taskd.transport.tls import SchedulerKey
 from taskd.util.system import paths
 from tests.support.stage import USER, needs_root, open_directory
 
 
 def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) -> None:
-    assert list(shared_memory(tmp_path)) == [], "there is no logind"
+    assert list(check_shared_memory(tmp_path)) == [], "there is no logind"
     (tmp_path / "run/systemd/users").mkdir(parents=True)
     parts = tmp_path / "etc/systemd/logind.conf.d"
     parts.mkdir(parents=True)
     (tmp_path / "etc/systemd/logind.conf").write_text("[Login]\n#RemoveIPC=no\n")
-    (found,) = shared_memory(tmp_path)
+    (found,) = check_shared_memory(tmp_path)
     assert "RemoveIPC=no" in found.advice
     (parts / "taskd.conf").write_text("[Login]\nRemoveIPC=no\n")
-    assert list(shared_memory(tmp_path)) == []
+    assert list(check_shared_memory(tmp_path)) == []
 
 
 @needs_root
@@ -39,7 +39,7 @@ def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.Monke
         (directory / "closed").mkdir(mode=0o700)
         os.seteuid(pwd.getpwnam(USER).pw_uid)
         try:
-            assert text in _state(Config(NodeSection(state_dir=str(directory / name)))).text
+            assert text in _check_state_dir(Config(NodeSection(state_dir=str(directory / name)))).text
         finally:
             os.seteuid(0)
 
@@ -47,11 +47,13 @@ def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.Monke
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The files of a machine with the system service, which is down."""
-    monkeypatch.setattr("taskd.cli.commands.doctor_machine._discovery", lambda settings: Finding("ok", "discovery", ""))
+    monkeypatch.setattr(
+        "taskd.cli.commands.doctor_machine._check_discovery", lambda settings: Finding("ok", "discovery", "")
+    )
     with open_directory() as root:
         for directory in ("etc/systemd/system/multi-user.target.wants", "etc/taskd", "var/lib"):
             (root / directory).mkdir(parents=True)
-        (root / "etc/systemd/system/multi-user.target.wants" / unit("worker")).symlink_to("../taskd@.service")
+        (root / "etc/systemd/system/multi-user.target.wants" / system_unit("worker")).symlink_to("../taskd@.service")
         (root / "var/lib/taskd").mkdir(mode=0o700)
         SchedulerKey.generate().save(root / KEY)
         (root / CONFIG).write_text(f'[node]\nkey_file = "{root / KEY}"\n[worker]\nslot = 4\n')
@@ -59,7 +61,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def found_on(root: Path) -> dict[str, Finding]:
-    return {finding.what: finding for finding in look_at_installation("", is_system=None, root=root)}
+    return {finding.subject: finding for finding in check_installation("", is_system=None, root=root)}
 
 
 @needs_root
@@ -82,7 +84,7 @@ def test_a_user_sees_the_mistake_of_the_service_and_what_needs_sudo(machine: Pat
 
 
 def test_the_state_of_a_users_service_is_taken_from_its_unit(tmp_path: Path) -> None:
-    places = paths.Places(str(tmp_path / "taskd"), "/usual", "/run")
+    places = paths.BaseDirectories(str(tmp_path / "taskd"), "/usual", "/run")
     assert user_service(places) is None
     host = paths.host_name()
     (wants := tmp_path / "systemd/user/default.target.wants").mkdir(parents=True)

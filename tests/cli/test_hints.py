@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 import pytest
 
-from taskd.cli.grouped_help import ELSEWHERE
+from taskd.cli.grouped_help import FOREIGN_OPTION_ADVICE
 from taskd.cli.main import ADVICE, cli
 from taskd.config.settings import SETTINGS
 from taskd.integrations.slurm.installation import COMMANDS
@@ -163,7 +163,7 @@ def test_a_wrong_hint_is_found(text: str) -> None:
 @pytest.mark.parametrize("name", ["run", "submit", "schedule add"])
 def test_an_option_of_another_system_leads_only_to_options_of_the_same_command(name: str) -> None:
     command = commands()[tuple(name.split())]
-    for typed in ELSEWHERE.keys() - options_of(command):
+    for typed in FOREIGN_OPTION_ADVICE.keys() - options_of(command):
         with pytest.raises(click.UsageError) as refused:
             command.make_context(name, [typed], top_context())
         advice = refused.value.message.partition("; ")[2].partition("taskd ")[0]

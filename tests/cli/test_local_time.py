@@ -12,7 +12,7 @@ import pytest
 
 from taskd import Client
 from taskd.client import endpoints
-from taskd.util.formats.values import instant_utc
+from taskd.util.formats.values import parse_time_utc
 from tests.cli.conftest import Taskd
 from tests.support.fake_daemon import FakeDaemon
 
@@ -45,7 +45,7 @@ def test_a_start_time(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: st
         client.submit_command(["true"], at=text)
 
     sent = [(body[0] if isinstance(body, list) else body)["at"] for body in daemon.bodies if body]
-    seconds = [instant_utc(at, time.time()) if isinstance(at, str) else at for at in sent]
+    seconds = [parse_time_utc(at, time.time()) if isinstance(at, str) else at for at in sent]
     assert [datetime.fromtimestamp(at_utc, UTC).hour for at_utc in seconds] == [utc_hour] * 3
 
 

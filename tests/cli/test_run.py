@@ -89,7 +89,7 @@ def test_waiting_for_a_pipe_that_does_not_end_is_explained(
         told.append(text)
         os.close(writing)
 
-    monkeypatch.setattr(files, "SILENCE_S", 0.0)
+    monkeypatch.setattr(files, "INPUT_WARNING_DELAY_S", 0.0)
     monkeypatch.setattr(files, "warn", warn)
     with os.fdopen(reading) as pipe:
         monkeypatch.setattr(sys, "stdin", pipe)
@@ -136,8 +136,8 @@ def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, dae
 def test_a_changed_wait_reason_is_printed_again(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "SILENCE_S", 0.01)
-    monkeypatch.setattr(following, "ASK_AGAIN_S", 0.02)
+    monkeypatch.setattr(following, "IDLE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(following, "POLL_INTERVAL_S", 0.02)
     daemon.service.is_busy = True
     reasons = ("all are busy", "all are busy", "all are busy", "it is at arm", "it will start in a moment")
     words = ("Resources", "Resources", "Resources", "WorkerAway", "Starting")

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from taskd.api.service import ApiResponse
 from taskd.api.streams import EVENTS_TYPE
-from taskd.cli.output import cells
-from taskd.cli.status_screen import frame
+from taskd.cli.output import display_width
+from taskd.cli.status_screen import render_frame
 from taskd.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
 from taskd.schema.problems import ProblemView
 from tests.cli.conftest import ROOT, Taskd
@@ -58,7 +58,7 @@ FAILURES = [
 
 
 def drawn(live: Live, failures: list[Failure] = FAILURES, width: int = 80, height: int | None = 24) -> list[str]:
-    lines = frame(live, failures, width, height)
+    lines = render_frame(live, failures, width, height)
     return [click.unstyle(line) for line in lines]
 
 
@@ -111,7 +111,7 @@ def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: 
     live = replace(machines(500), waits=LIVE.waits * 25, problems=(broken("ada"),))
     lines = drawn(live, FAILURES * 500, width, height)
     assert len(lines) <= height
-    assert all(cells(line) <= width for line in lines)
+    assert all(display_width(line) <= width for line in lines)
     if height > 20:
         assert "eve" in "\n".join(lines)
         assert re.fullmatch(r"and \d+ more: taskd node list", lines[-1])

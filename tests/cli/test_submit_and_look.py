@@ -281,7 +281,7 @@ def test_submit_warns_if_no_standby_has_a_copy(
     daemon.refuse("/v1/cluster", 500, "internal")
     assert taskd("submit", "--", "true")[::2] == (0, "")
 
-    monkeypatch.setattr(endpoints, "LIST_TASKS_MAX", 1)
+    monkeypatch.setattr(endpoints, "BATCH_TASKS_MAX", 1)
     daemon.service.durabilities = ["local", "replicated"]
     stdin('[{"argv": ["true"]}, {"argv": ["true"]}]')
     assert taskd("submit", "--from-json", "-").err == warning
@@ -547,7 +547,7 @@ def test_wait_has_the_exit_code_of_the_task(taskd: Taskd, daemon: FakeDaemon) ->
 def test_wait_keeps_its_time_without_a_leader_and_without_an_answer(
     taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.client.request.ANSWER_S", 0.01)
+    monkeypatch.setattr("taskd.client.request.RESPONSE_S_MIN", 0.01)
     taskd("submit", "--", "hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
     assert taskd("wait", "last", "--timeout", "0.1s").code == 124

@@ -7,7 +7,7 @@ import sys
 import click
 import pytest
 
-from taskd.cli.output import cells, print_table, state_text
+from taskd.cli.output import display_width, print_table, state_text
 
 
 @pytest.mark.parametrize("name", ["x" * 90 + "_v2", "学習" * 40 + "_v2"])
@@ -21,6 +21,6 @@ def test_the_state_the_age_and_the_error_stay_whole(
     columns = ["ID", "STATE", "TASK", "MACHINE", "AGE", "NOTE"]
     assert print_table(columns, [row], flexible=["TASK"], optional=["MACHINE"]) == ["MACHINE"]
     _, *lines = click.unstyle(capsys.readouterr().out).splitlines()
-    assert max(map(cells, lines)) <= 80
+    assert max(map(display_width, lines)) <= 80
     assert lines[0].startswith("5b3f2a1c.170  succeeded  ")
     assert " ".join(" ".join(lines).split()).endswith(f"_v2 11m12s {error}")

@@ -46,7 +46,7 @@ SHOWN = {
 
 def filtered(*pieces: bytes) -> bytes:
     terminal = TerminalFilter()
-    return b"".join([*map(terminal.feed, pieces), terminal.end()])
+    return b"".join([*map(terminal.feed, pieces), terminal.finish()])
 
 
 @pytest.mark.parametrize("text", PASSED.values(), ids=PASSED)

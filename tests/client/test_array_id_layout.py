@@ -25,13 +25,15 @@ def test_all_agree_on_which_ids_are_arrays_and_entries() -> None:
             text = str(UUID(bytes=task_id))
             is_entry_for_client = client.short_id(text) == text  # An entry has no short id without its array.
             assert core.is_array(task_id) == client.is_array(text) == holds_in_sql(expressions.IS_ARRAY, task_id), text
-            assert core.is_entry(task_id) == is_entry_for_client == holds_in_sql(expressions.IS_ENTRY, task_id), text
+            assert (
+                core.is_array_task(task_id) == is_entry_for_client == holds_in_sql(expressions.IS_ARRAY_TASK, task_id)
+            ), text
 
 
 def test_all_compute_the_same_ids_of_entries() -> None:
     for value in range(256):
         array = core.array_id(bytes(range(16)), bytes([value] * 16))
-        detail = {"id": str(UUID(bytes=array)), "array_spec": {"numbers": f"0-1,{core.NUMBER_MAX}"}}
-        entries = [core.entry_id(array, number) for number in (0, 1, core.NUMBER_MAX)]
-        assert [UUID(text).bytes for text in client.entry_ids(detail)] == entries
+        detail = {"id": str(UUID(bytes=array)), "array_spec": {"numbers": f"0-1,{core.ARRAY_INDEX_MAX}"}}
+        entries = [core.array_task_id(array, number) for number in (0, 1, core.ARRAY_INDEX_MAX)]
+        assert [UUID(text).bytes for text in client.array_task_ids(detail)] == entries
         assert entries[0][:13] == array[:6] + bytes([array[6] + 8]) + array[7:13]  # as `queries.OLD` computes it

@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 
 from taskd.client import ApiError, AsyncClient, Client, TaskFailed
-from taskd.client.arrays import entry_id
-from taskd.client.endpoints import LIST_TASKS_MAX, lists_of
+from taskd.client.arrays import array_task_id
+from taskd.client.endpoints import BATCH_TASKS_MAX, batch_bodies
 from tests.support.fake_daemon import FakeDaemon
 
 
@@ -87,13 +87,13 @@ async def test_the_same_with_asyncio(daemon: FakeDaemon) -> None:
 
 def test_a_list_whose_tasks_name_each_other_stays_whole_or_is_refused() -> None:
     plain, linked = b'{"argv":["true"]}', b'{"argv":["true"],"after":["any:@a"]}'
-    count = LIST_TASKS_MAX + 1
-    assert [length for length, _ in lists_of([plain] * count)] == [count - 1, 1]
-    assert [length for length, _ in lists_of([linked, *[plain] * count], lambda: True)] == [count + 1]
+    count = BATCH_TASKS_MAX + 1
+    assert [length for length, _ in batch_bodies([plain] * count)] == [count - 1, 1]
+    assert [length for length, _ in batch_bodies([linked, *[plain] * count], lambda: True)] == [count + 1]
     with pytest.raises(
         ValueError, match=f"task {count + 1}: tasks that depend on each other must fit into one request"
     ):
-        list(lists_of([*[plain] * count, linked], iter([False] * count + [True]).__next__))
+        list(batch_bodies([*[plain] * count, linked], iter([False] * count + [True]).__next__))
 
 
 def test_items_are_packed_by_the_thousand(daemon: FakeDaemon) -> None:
@@ -105,7 +105,7 @@ def test_items_are_packed_by_the_thousand(daemon: FakeDaemon) -> None:
 
 async def test_a_timeout_names_an_entry_by_its_whole_id(daemon: FakeDaemon) -> None:
     with Client(daemon.path) as client:
-        entry = entry_id(client.array(["hold", "{}"], numbers="1-2").id, 1)
+        entry = array_task_id(client.array(["hold", "{}"], numbers="1-2").id, 1)
         with pytest.raises(TimeoutError, match=entry):
             client.handle(entry).result(timeout=0)
     async with AsyncClient(daemon.path) as async_client:

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer
+from taskd.api.bodies import json_response
 from taskd.client import (
     ApiError,
     Client,
@@ -472,7 +472,7 @@ def test_the_cluster_and_its_nodes(client: Client, daemon: FakeDaemon) -> None:
     assert [(one.replication, one.seen, one.replicated) for one in found.replicas] == [("away", 5.5, 7)]
     older = msgspec.to_builtins(found)
     del older["by_leader"], older["refuses"]
-    daemon.answer("/v1/cluster", answer(older), times=2)
+    daemon.answer("/v1/cluster", json_response(older), times=2)
     assert (client.cluster().by_leader, client.cluster().refuses) == (True, ""), "an older daemon"
     assert [(node.name, node.is_leader) for node in client.nodes()] == [("head", True), ("arm", False)]
     assert client.handlers()[0].type == "resize"

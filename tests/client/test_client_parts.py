@@ -12,25 +12,25 @@ from pathlib import Path
 import pytest
 
 import taskd.client
-from taskd.client.answers import Result, decode_wait_line
 from taskd.client.directory import current_directory
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
 from taskd.client.request import (
-    ANSWER_S,
-    ENDLESS,
     LINE_BYTES_MAX,
+    NO_DEADLINE,
+    RESPONSE_S_MIN,
     Deadline,
     HttpRequest,
     LineSplitter,
     RetryBudget,
-    error_from,
-    is_worth_repeating,
+    is_retryable,
+    parse_error,
 )
+from taskd.client.responses import Result, decode_wait_line
 from taskd.client.result_stream import ResultReader
-from taskd.client.results import HELD_TASKS_MAX, MapWindow
-from taskd.client.submission import chunks, groups_of
+from taskd.client.results import BUFFERED_RESULTS_MAX, MapWindow
+from taskd.client.submission import chunk_ids, make_chunks
 from taskd.util.system import mounts
 
 
@@ -62,7 +62,7 @@ def test_a_directory_on_a_network_is_required_unless_it_ends_with_a_task(
     device = tmp_path.stat().st_dev
     table = tmp_path / "mountinfo"
     table.write_text(f"40 1 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - nfs4 nas:/home rw\n")
-    monkeypatch.setattr(mounts, "MOUNTED", str(table))
+    monkeypatch.setattr(mounts, "MOUNTINFO_PATH", str(table))
     monkeypatch.setattr(mounts, "is_on_network", mounts.is_on_network.__wrapped__)
     monkeypatch.chdir(tmp_path)
     assert (current_directory() or {})["required"]
@@ -88,14 +88,14 @@ def test_lines_come_whole_however_they_are_cut() -> None:
 def test_a_reader_asks_only_for_missing_results() -> None:
     reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_wait_line)
     endless = Deadline(None)
-    assert reader.next_call(endless).target == "/v1/tasks?stream=1"
+    assert reader.next_request(endless).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
-    assert reader.next_call(endless).target == "/v1/tasks?stream=1", "it was not heard that the tasks were taken"
+    assert reader.next_request(endless).target == "/v1/tasks?stream=1", "it was not heard that the tasks were taken"
     assert reader.feed(b'{"ids":["a","b"],"durability":"local"}\n{"pending":1}\n{"id":"c","state":"failed"}\n') == []
-    call = reader.next_call(endless)
+    call = reader.next_request(endless)
     assert (call.target, call.body) == ("/v1/tasks/wait", b'{"ids":["b"],"timeout":86400.0,"stream":true}')
     with pytest.raises(TimeoutError):
-        reader.next_call(Deadline(0))
+        reader.next_request(Deadline(0))
     with pytest.raises(ApiError) as caught:
         reader.feed(b'{"error":{"code":"no_leader","message":"gone","field":null}}\n')
     assert caught.value.code == "no_leader"
@@ -103,15 +103,15 @@ def test_a_reader_asks_only_for_missing_results() -> None:
 
 def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
     reader = ResultReader(Chunk(["a"], None), decode_wait_line)
-    assert reader.next_call(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
+    assert reader.next_request(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
-        reader.next_call(Deadline(-1))
+        reader.next_request(Deadline(-1))
     with pytest.raises(TimeoutError):
-        ResultReader(Chunk(["a"], b"[1]"), decode_wait_line).next_call(Deadline(0))
+        ResultReader(Chunk(["a"], b"[1]"), decode_wait_line).next_request(Deadline(0))
 
 
 def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
-    window = MapWindow(chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
+    window = MapWindow(make_chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
     sent: list[str] = []
     while window.has_capacity:
         chunk = window.next_chunk()
@@ -127,7 +127,7 @@ def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
 
 
 def test_a_window_does_not_hold_results_without_bound() -> None:
-    window = MapWindow(groups_of(str(n) for n in range(150_000)), is_ordered=True)
+    window = MapWindow(chunk_ids(str(n) for n in range(150_000)), is_ordered=True)
     first = window.next_chunk()
     assert first is not None
     window.on_results([Result(task_id, "succeeded") for task_id in first.ids[1:]])
@@ -144,7 +144,7 @@ def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
         delays.append(delay)
         now += delay
     assert delays == pytest.approx([0.05, 0.1, 0.15])
-    budget.restore()
+    budget.reset()
     assert budget.next_delay_s(now) == pytest.approx(0.05)
     assert RetryBudget(0).next_delay_s(0) is None
 
@@ -152,40 +152,40 @@ def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
 def test_only_transient_errors_are_retried() -> None:
     gone, lost, full = NoDaemon(), ConnectionLost(), ApiError(429, "overloaded", "full")
     leaderless = ApiError(503, "no_leader", "wait")
-    assert all(is_worth_repeating(error, True, True) for error in (gone, lost, leaderless))
-    assert not is_worth_repeating(full, True, True)
-    assert is_worth_repeating(gone, False, True), "nothing was sent"
-    assert not any(is_worth_repeating(error, False, True) for error in (lost, leaderless))
-    assert not is_worth_repeating(gone, True, False), "a daemon that never answered is missing, not restarting"
+    assert all(is_retryable(error, True, True) for error in (gone, lost, leaderless))
+    assert not is_retryable(full, True, True)
+    assert is_retryable(gone, False, True), "nothing was sent"
+    assert not any(is_retryable(error, False, True) for error in (lost, leaderless))
+    assert not is_retryable(gone, True, False), "a daemon that never answered is missing, not restarting"
 
 
 def test_deadlines() -> None:
-    assert Deadline(None).left_s() is None
-    left = Deadline(60).left_s()
+    assert Deadline(None).remaining_s() is None
+    left = Deadline(60).remaining_s()
     assert left is not None
     assert 0 < left <= 60
     with pytest.raises(TimeoutError):
-        Deadline(0).left_s()
+        Deadline(0).remaining_s()
 
 
 def test_a_deadline_bounds_the_silence_of_a_call() -> None:
     call = HttpRequest("GET", "/", timeout_s=30.0)
-    assert ENDLESS.bounded(call) is call
-    assert Deadline(60).bounded(call) is call
-    assert Deadline(-1).bounded(call).timeout_s == ANSWER_S
+    assert NO_DEADLINE.limit_timeout(call) is call
+    assert Deadline(60).limit_timeout(call) is call
+    assert Deadline(-1).limit_timeout(call).timeout_s == RESPONSE_S_MIN
     for unbounded in (call, call._replace(timeout_s=None)):
-        timeout_s = Deadline(5).bounded(unbounded).timeout_s
+        timeout_s = Deadline(5).limit_timeout(unbounded).timeout_s
         assert timeout_s is not None
         assert timeout_s <= 5
-    assert Deadline(5).pause_s(60.0) <= 5
-    assert ENDLESS.pause_s(60.0) == 60.0
+    assert Deadline(5).cap_delay_s(60.0) <= 5
+    assert NO_DEADLINE.cap_delay_s(60.0) == 60.0
     with pytest.raises(TimeoutError):
-        Deadline(0).pause_s(0.1)
+        Deadline(0).cap_delay_s(0.1)
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b'{"error": "x"}', b'{"detail": 1}'])
 def test_a_foreign_error_response_keeps_its_status(body: bytes) -> None:
-    error = error_from(502, body)
+    error = parse_error(502, body)
     assert (error.status, error.code) == (502, "http_502")
     assert "status 502" in error.message
 
@@ -213,7 +213,7 @@ def test_each_public_name_can_be_imported() -> None:
 
 
 def test_a_map_submits_no_more_while_too_many_results_wait_for_the_first() -> None:
-    first, *others = ids = [str(number) for number in range(HELD_TASKS_MAX + 1)]
+    first, *others = ids = [str(number) for number in range(BUFFERED_RESULTS_MAX + 1)]
     window = MapWindow(iter([Chunk(ids, None)]), is_ordered=True)
     window.next_chunk()
     assert (window.on_results([Result(other, "succeeded") for other in others]), window.has_capacity) == ([], False)

@@ -16,11 +16,11 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from taskd.client.answers import Result
 from taskd.client.files import backups
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import FetchedFiles
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.responses import Result
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest, ProtocolError
 from taskd.files import tar
@@ -65,7 +65,7 @@ def entry(index: int, names: str = "", state: str = "succeeded") -> Result:
 def fetch(*results: Result, pattern: str = "*", to: str = ".") -> FetchedFiles:
     with FetchedFiles(Archives(), Destination([pattern], to)) as fetched:
         for result in results:
-            fetched.take(result)
+            fetched.fetch_result(result)
     return fetched
 
 
@@ -108,7 +108,7 @@ def test_entries_with_the_same_name_get_their_own_directories_in_any_order(
     fetched = fetch(*(entries[place] for place in order))
     aside = {"task-sweep/1/m": "m x", "task-sweep/1/x": "m x", "task-sweep/2/m": "m"}
     assert tree() == {"a": "a", "b": "b", **aside, **mine}
-    of_failed, of_shared = sorted(fetched.sentences())
+    of_failed, of_shared = sorted(fetched.messages())
     assert (fetched.problem, of_shared.partition("the same name: ")[2]) == ("", "task-sweep/1/m, task-sweep/1/x")
     assert "may be incomplete: task-sweep/2/m." in of_failed
 
@@ -116,13 +116,13 @@ def test_entries_with_the_same_name_get_their_own_directories_in_any_order(
 def test_new_names_are_written_at_once_and_files_are_replaced_at_the_end() -> None:
     Path("c").write_text("mine")
     with FetchedFiles(Archives(), Destination(["*"])) as fetched:
-        fetched.take(entry(1, "a"))
+        fetched.fetch_result(entry(1, "a"))
         assert tree() == {"c": "mine"}
-        fetched.take(entry(2, "b"))
-        fetched.take(entry(3, "c"))
+        fetched.fetch_result(entry(2, "b"))
+        fetched.fetch_result(entry(3, "c"))
         assert tree() == {"a": "a", "b": "b", "c": "mine"}
     (backup,) = Path(BACKUP_NAME).glob("*/")
-    assert (tree()["c"], fetched.sentences()) == ("c", [f"replaced 1 file: c; backup in {backup}"])
+    assert (tree()["c"], fetched.messages()) == ("c", [f"replaced 1 file: c; backup in {backup}"])
 
 
 @pytest.mark.parametrize("state", ["running", "failed"])
@@ -138,7 +138,7 @@ def test_other_entries_are_downloaded_only_until_the_place_is_decided() -> None:
     archives = Archives()
     with FetchedFiles(archives, Destination(["*"])) as fetched:
         for index in range(1, 9):
-            (fetched.take if index == 1 else fetched.compare)(entry(index, "m"))
+            (fetched.fetch_result if index == 1 else fetched.register_for_conflicts)(entry(index, "m"))
     assert (list(tree()), archives.downloads) == (["task-sweep/1/m"], 2)
 
 
@@ -154,8 +154,8 @@ def test_identical_content_is_neither_rewritten_nor_backed_up() -> None:
     Path("a").write_text("a")
     inode = Path("a").stat().st_ino
     with FetchedFiles(Archives(), Destination(["*"], submitted_ns=1)) as fetched:
-        fetched.take(task("a"))
-    assert (fetched.written, fetched.sentences(), os.listdir()) == (["./a"], [], ["a"])
+        fetched.fetch_result(task("a"))
+    assert (fetched.written, fetched.messages(), os.listdir()) == (["./a"], [], ["a"])
     assert (Path("a").stat().st_ino, Path("a").stat().st_mtime) == (inode, 0)  # `make` needs the result's time.
 
 
@@ -163,14 +163,14 @@ def test_an_older_file_that_was_moved_here_after_the_submission_is_a_conflict() 
     Path("a").write_text("mine")
     os.utime("a", (1, 1))
     with FetchedFiles(Archives(), Destination(["*"], submitted_ns=2 * 10**9)) as fetched:
-        fetched.take(task("a"))
+        fetched.fetch_result(task("a"))
     assert (tree(), bool(fetched.problem)) == ({"a": "mine", "task-one/a": "a"}, True)
 
 
 def test_an_interrupted_fetch_names_what_it_has_replaced(caplog: pytest.LogCaptureFixture) -> None:
     Path("1.mp4").write_text("mine")
     with suppress(KeyboardInterrupt), FetchedFiles(Archives(), Destination(["{#}.mp4"])) as fetched:
-        fetched.take(entry(1, "1.mp4"))
+        fetched.fetch_result(entry(1, "1.mp4"))
         raise KeyboardInterrupt
     assert f"replaced 1 file: 1.mp4; backup in {BACKUP_NAME}/" in caplog.text
 
@@ -219,7 +219,7 @@ def test_a_fetch_trims_earlier_backups_by_age_and_then_largest_first(monkeypatch
         Path(BACKUP_NAME, name).parent.mkdir(parents=True, exist_ok=True)
         Path(BACKUP_NAME, name).write_text("x" * size)
     Path("a").write_text("x" * 40_000)
-    assert "the next fetch deletes its largest files" in fetch(task("a")).sentences()[0]
+    assert "the next fetch deletes its largest files" in fetch(task("a")).messages()[0]
     assert sorted(backed_up()) == ["a", "small", "x"]
     fetch(task("a"))
     assert sorted(backed_up()) == ["small", "x"]
@@ -229,7 +229,7 @@ def test_a_fetch_warns_if_its_backup_is_the_next_to_go(monkeypatch: pytest.Monke
     monkeypatch.setattr(backups, "BYTES_MAX", 30_000)
     for name, size, is_warned in (("a", 15_000, False), ("b", 20_000, True), ("c", 5000, False)):
         Path(name).write_text("x" * size)
-        assert ("the next fetch deletes" in fetch(task(name)).sentences()[0]) == is_warned
+        assert ("the next fetch deletes" in fetch(task(name)).messages()[0]) == is_warned
 
 
 def test_an_interrupted_fetch_warns_if_its_backup_is_the_next_to_go(
@@ -238,7 +238,7 @@ def test_an_interrupted_fetch_warns_if_its_backup_is_the_next_to_go(
     monkeypatch.setattr(backups, "BYTES_MAX", 30_000)
     Path("a").write_text("x" * 40_000)
     with suppress(KeyboardInterrupt), FetchedFiles(Archives(), Destination(["a"]), is_single=True) as fetched:
-        fetched.take(task("a"))
+        fetched.fetch_result(task("a"))
         raise KeyboardInterrupt
     assert "the next fetch deletes its largest files" in caplog.text
 
@@ -262,7 +262,7 @@ def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
     for path in ("victim", "here/victim"):
         Path(path).write_text("mine")
         os.utime(path, (1, 1))
-    manifest = ResultManifest([ManifestFile.of(name, name, stat.S_IFREG, 4, 10**9)])
+    manifest = ResultManifest([ManifestFile.from_names(name, name, stat.S_IFREG, 4, 10**9)])
     with suppress(ProtocolError), FetchedFiles(Archives(), Destination(["out"], "here", "here")) as fetched:
         fetched.write(Result("one", "succeeded"), io.BytesIO(tar.END + manifest.encode()))
     assert tree() == {"victim": "mine", "here/victim": "mine"}
@@ -270,13 +270,13 @@ def test_a_manifest_removes_nothing_outside_the_patterns(name: str) -> None:
 
 def test_windows_does_not_look_up_a_network_path_from_a_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("taskd.client.files.destination.IS_WINDOWS", True)
-    files = [ManifestFile.of(name, name, stat.S_IFREG, 1, 1) for name in ("out/old", r"out/\\host\share\x")]
+    files = [ManifestFile.from_names(name, name, stat.S_IFREG, 1, 1) for name in ("out/old", r"out/\\host\share\x")]
     archive = io.BytesIO()
     Archives().get("out/new", 0, archive)
     manifest = ResultManifest(unchanged={"sent": files}, unchanged_count=len(files))
     with FetchedFiles(Archives(), Destination(["out"])) as fetched:
         fetched.write(Result("one", "succeeded"), io.BytesIO(archive.getvalue() + manifest.encode()))
-    assert fetched.sentences() == ["not fetched, because the task did not change these sent files: out/old"]
+    assert fetched.messages() == ["not fetched, because the task did not change these sent files: out/old"]
 
 
 @pytest.mark.parametrize("state", ["failed", "cancelled", "timed_out", "retrying"])
@@ -291,7 +291,7 @@ def test_no_file_of_a_failed_task_gets_the_name_of_a_result(state: str) -> None:
 def test_checkpoints_and_forced_files_of_a_failed_task_take_their_places(task_id: str, force: bool) -> None:
     Path("a").write_text("old")
     with FetchedFiles(Archives(), Destination(["*"], force=force)) as fetched:
-        fetched.take(Result(task_id, "failed", files=FilesView("a b", 1, 1)))
+        fetched.fetch_result(Result(task_id, "failed", files=FilesView("a b", 1, 1)))
     assert tree() == {"a": "a b", "b": "a b"}
 
 
@@ -305,7 +305,7 @@ def test_missing_files_are_reported() -> None:
     Path("1.csv").mkdir()
     states = ("succeeded", "succeeded", "failed", "running", "queued")
     empty = (entry(index, state=state) for index, state in enumerate(states))
-    assert fetch(task("1.csv 2.csv"), *empty, pattern="*.csv").sentences() == [
+    assert fetch(task("1.csv 2.csv"), *empty, pattern="*.csv").messages() == [
         "wrote 1 file to a new directory, because another file or directory is in the way: task-one/1.csv",
         "2 tasks have returned no file that matches --fetch '*.csv'",
         "1 task has neither succeeded nor returned a file",

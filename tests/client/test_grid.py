@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from taskd.client.draft import TaskDraft
-from taskd.client.grid import Grid, check_use
-from taskd.core.tasks.arrays import Entries
+from taskd.client.grid import Grid, check_parameter_use
+from taskd.core.tasks.arrays import ArrayTaskBuilder
 from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec
-from taskd.worker.runner.output.printed_result import printed_result
+from taskd.worker.runner.output.printed_result import parse_printed_result
 
 VALUES = [
     "007",
@@ -42,7 +42,7 @@ PARALLELS_PARTS = {"": "", ".name": "/", ".stem": "/."}
 def entries_of(grid: Grid, **fields: Any) -> list[TaskSpec]:
     block = zlib.compress(json.dumps(list(grid.rows())).encode())
     array = ArraySpec(((1, grid.count),), items=(block,), names=grid.names)
-    entries = Entries(bytes(16), TaskSpec("command", array=array, **fields))
+    entries = ArrayTaskBuilder(bytes(16), TaskSpec("command", array=array, **fields))
     return [entries.spec(number) for number in range(1, grid.count + 1)]
 
 
@@ -144,7 +144,7 @@ def test_what_only_looks_like_a_mistake_runs(tmp_path: Path, listed: str, values
 
 def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
     with pytest.raises(ValueError, match="is not replaced in --cwd"):
-        check_use(["seed"], TaskDraft(argv=["run", "{seed}"], cwd="/runs/{seed}"))
+        check_parameter_use(["seed"], TaskDraft(argv=["run", "{seed}"], cwd="/runs/{seed}"))
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_a_placeholder_that_would_be_ignored_is_refused() -> None:
     ],
 )
 def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any], message: str) -> None:
-    problem = check_use(["seed"], TaskDraft(**task))
+    problem = check_parameter_use(["seed"], TaskDraft(**task))
     assert (problem[: len(message)], bool(problem)) == (message, bool(message))
 
 
@@ -180,7 +180,7 @@ def test_a_value_that_does_not_reach_the_program_gets_a_note(task: dict[str, Any
     ids=range(9),
 )
 def test_the_last_line_is_a_result_only_if_it_is_a_small_object(output: bytes, result: bytes) -> None:
-    assert printed_result(output) == result
+    assert parse_printed_result(output) == result
 
 
 def test_a_file_name_neither_hides_other_files_nor_becomes_an_option(tmp_path: Path) -> None:

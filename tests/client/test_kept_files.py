@@ -13,11 +13,11 @@ import pytest
 
 from taskd.api.service import ApiResponse
 from taskd.client import Client
-from taskd.client.answers import Result
 from taskd.client.files.destination import Destination
 from taskd.client.files.fetched_files import FetchedFiles
-from taskd.client.files.kept_files import TRIES_MAX, KeptFiles
 from taskd.client.files.task_files import TaskFiles
+from taskd.client.files.worker_files import TRIES_MAX, WorkerFileFetcher
+from taskd.client.responses import Result
 from taskd.errors import Unavailable
 from taskd.schema.directories import Directories, DirectoryView, PackedFiles
 from taskd.schema.tasks import FilesView
@@ -62,7 +62,7 @@ def fetch(daemon: FakeDaemon, *task_ids: str) -> FetchedFiles:
         results.append(Result(task_id, "failed", attempts=1, files=returned))
     with Client(socket=daemon.path) as client, FetchedFiles(client.files, Destination(["*"], "out")) as fetched:
         task = client.submit("echo").info()
-        KeptFiles(client.transport, fetched, lambda *_: None, task).take(results)
+        WorkerFileFetcher(client.transport, fetched, lambda *_: None, task).fetch_results(results)
     return fetched
 
 

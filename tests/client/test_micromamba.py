@@ -32,7 +32,7 @@ def publish_and_pin(package: Path, content: str, monkeypatch: pytest.MonkeyPatch
     with tarfile.open(package, "w:bz2") as archive:
         archive.add(program, "bin/micromamba")
     sha256 = hashlib.sha256(package.read_bytes()).hexdigest()
-    monkeypatch.setitem(micromamba._BY_PROCESSOR, platform.machine(), ("linux", sha256))
+    monkeypatch.setitem(micromamba._BY_ARCHITECTURE, platform.machine(), ("linux", sha256))
 
 
 def test_a_wrong_checksum_is_an_error_and_nothing_is_kept(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:

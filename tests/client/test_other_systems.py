@@ -11,7 +11,7 @@ import pytest
 
 from taskd.cli.exit_codes import signal_text
 from taskd.cli.main import run
-from taskd.client.windows import why_invalid
+from taskd.client.windows import invalid_name_reason
 
 IMPORT_WITHOUT_UNIX = """
 import importlib, os, pkgutil, select, signal, socket, sys
@@ -65,9 +65,9 @@ def test_signals_have_the_names_of_linux() -> None:
     [r"..\up", r"\\host\share", "C:drive", "a/file:stream", "NUL", "a/com1.txt/b", "con .x", "dot.", "a /b", "a\nb"],
 )
 def test_a_name_that_windows_would_misread_is_invalid(name: str, tmp_path: Path) -> None:
-    assert "Windows" in why_invalid(name, str(tmp_path))
+    assert "Windows" in invalid_name_reason(name, str(tmp_path))
 
 
 @pytest.mark.parametrize("name", ["console.log", "com10", ".env", "Film [1080p].mkv", "out/größe~1.txt"])
 def test_everyday_names_are_valid_on_windows(name: str, tmp_path: Path) -> None:
-    assert why_invalid(name, str(tmp_path)) == ""
+    assert invalid_name_reason(name, str(tmp_path)) == ""

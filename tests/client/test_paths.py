@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client.request import HttpRequest
-from taskd.client.transport import Transport, connect_in_turn
+from taskd.client.transport import Transport, connect_unix
 from taskd.errors import ConfigError, NoDaemon, TaskdError
 from taskd.util.system import paths
 
@@ -30,25 +30,27 @@ def listening(path: Path) -> Iterator[None]:
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A user's run directory, and a system's whose daemon is not there."""
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(paths, "SYSTEM", paths.Places("/etc/taskd", "/var/lib/taskd", str(tmp_path / "system")))
+    monkeypatch.setattr(
+        paths, "SYSTEM", paths.BaseDirectories("/etc/taskd", "/var/lib/taskd", str(tmp_path / "system"))
+    )
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
     monkeypatch.delenv("TASKD_SOCKET", raising=False)
     return tmp_path / "run" / "taskd"
 
 
 def test_root_has_the_system_places() -> None:
-    assert paths.places({"HOME": "/root", "XDG_CONFIG_HOME": "/x"}, is_root=True) == paths.SYSTEM
+    assert paths.base_directories({"HOME": "/root", "XDG_CONFIG_HOME": "/x"}, is_root=True) == paths.SYSTEM
     assert paths.SYSTEM == ("/etc/taskd", "/var/lib/taskd", "/run/taskd")
 
 
 def test_a_user_has_the_xdg_places() -> None:
     environ = {"XDG_CONFIG_HOME": "/c", "XDG_STATE_HOME": "/s", "XDG_RUNTIME_DIR": "/r", "HOME": "/h"}
-    assert paths.places(environ, is_root=False) == ("/c/taskd", f"/s/taskd/{paths.host_name()}", "/r/taskd")
+    assert paths.base_directories(environ, is_root=False) == ("/c/taskd", f"/s/taskd/{paths.host_name()}", "/r/taskd")
 
 
 def test_a_user_without_xdg_folders_has_those_below_home() -> None:
     # Relative folders are invalid and are passed over.
-    places = paths.places({"HOME": "/h/", "XDG_STATE_HOME": "state"}, is_root=False)
+    places = paths.base_directories({"HOME": "/h/", "XDG_STATE_HOME": "state"}, is_root=False)
     state = f"/h/.local/state/taskd/{os.uname().nodename.partition('.')[0]}"  # Machines may share the home directory.
     assert places == ("/h/.config/taskd", state, f"{state}/run")
 
@@ -58,9 +60,9 @@ def test_a_service_has_the_directories_of_its_unit() -> None:
         "HOME": "/h", "XDG_RUNTIME_DIR": "/r", "STATE_DIRECTORY": "/var/lib/taskd:/var/lib/more",
         "RUNTIME_DIRECTORY": "/run/taskd", "CONFIGURATION_DIRECTORY": "/etc/taskd",
     }  # fmt: skip
-    assert paths.places(environ, is_root=False) == paths.SYSTEM
+    assert paths.base_directories(environ, is_root=False) == paths.SYSTEM
     del environ["RUNTIME_DIRECTORY"], environ["CONFIGURATION_DIRECTORY"]
-    assert paths.places(environ, is_root=False) == ("/h/.config/taskd", "/var/lib/taskd", "/r/taskd")
+    assert paths.base_directories(environ, is_root=False) == ("/h/.config/taskd", "/var/lib/taskd", "/r/taskd")
 
 
 def test_a_daemon_of_the_login_session_is_found_from_cron(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,16 +107,16 @@ def test_a_daemon_too_busy_to_accept_is_alive(tmp_path: Path, monkeypatch: pytes
         server.listen(0)
         with socket.socket(socket.AF_UNIX) as waiting:
             waiting.connect(str(tmp_path / "s"))
-            assert paths.answers(str(tmp_path / "s"))
+            assert paths.is_listening(str(tmp_path / "s"))
 
 
 def test_a_client_does_not_wait_for_a_forbidden_socket(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(path: str) -> bool:
         raise PermissionError(path)
 
-    monkeypatch.setattr(paths, "answers", refuse)
+    monkeypatch.setattr(paths, "is_listening", refuse)
     repeated: list[TaskdError] = []
-    with Transport(retry_timeout_s=5, on_trouble=repeated.append) as transport:
+    with Transport(retry_timeout_s=5, on_retry=repeated.append) as transport:
         transport.expect_daemon()
         with pytest.raises(NoDaemon, match="private daemon"):
             transport.request(HttpRequest("GET", "/v1/cluster"))
@@ -125,7 +127,7 @@ def test_a_forbidden_socket_says_how_to_get_access(user: Path, monkeypatch: pyte
     def refuse(path: str) -> bool:
         raise PermissionError(path)
 
-    monkeypatch.setattr(paths, "answers", refuse)
+    monkeypatch.setattr(paths, "is_listening", refuse)
     with pytest.raises(NoDaemon, match="another user's private daemon"):
         paths.find_socket()
     with pytest.raises(NoDaemon, match=r"gpasswd -a|newgrp"):
@@ -149,9 +151,9 @@ def test_a_client_waits_for_a_place_in_a_full_queue_of_connections(tmp_path: Pat
         crowded.listen(0)
         first.connect(path)
         with pytest.raises(TimeoutError):
-            connect_in_turn(second, path, 0.01)
+            connect_unix(second, path, 0.01)
         accepting = threading.Timer(0.05, lambda: stack.enter_context(crowded.accept()[0]))
         accepting.start()
-        connect_in_turn(third, path, 20.0)
+        connect_unix(third, path, 20.0)
         accepting.join()
         assert (third.getpeername(), third.gettimeout()) == (path, 20.0)

@@ -9,9 +9,9 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from taskd.client.answers import Result
 from taskd.client.files.fetch_directory import directory_for
-from taskd.client.result_table import failure_lines, memory_advice, row_of, sorted_by
+from taskd.client.responses import Result
+from taskd.client.result_table import failure_lines, make_row, memory_advice, sorted_by
 from taskd.errors import InvalidRequest
 
 
@@ -45,7 +45,7 @@ def test_failures_are_named_by_what_they_have_in_common(failing: set[int], which
 
 def test_no_key_of_a_result_is_lost_in_a_row() -> None:
     values = {"lr": 0.001, "seed": 8, "state": "TX", "loss": "NaN"}
-    row = row_of(
+    row = make_row(
         Result(id="", index=1, state="succeeded", parameters={"lr": "1e-3", "seed": "7", "index": "a"}, result=values)
     )
     assert math.isnan(row.pop("loss"))

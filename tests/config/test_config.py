@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changes, load, value_of
+from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changed_keys, load, value_of
 from taskd.core.settings import SchedulerSettings as CoreSettings
 from taskd.errors import ConfigError
 from taskd.transport.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
@@ -48,7 +48,7 @@ def test_the_shipped_file_names_the_default_paths(default, monkeypatch):
 
 
 def test_without_anything_the_defaults_count(tmp_path, monkeypatch):
-    monkeypatch.setattr(paths, "SYSTEM", paths.Places(str(tmp_path), str(tmp_path), str(tmp_path)))
+    monkeypatch.setattr(paths, "SYSTEM", paths.BaseDirectories(str(tmp_path), str(tmp_path), str(tmp_path)))
     assert load(None, {"HOME": str(tmp_path)}, {}) == Config()
 
 
@@ -62,7 +62,7 @@ def test_flags_override_the_environment_which_overrides_the_file(write):
 @pytest.mark.parametrize("is_root", [True, False])
 def test_the_usual_file_is_the_users_own_or_as_root_the_systems(tmp_path, monkeypatch, is_root):
     monkeypatch.setattr(paths.os, "geteuid", lambda: 0 if is_root else 1000)
-    monkeypatch.setattr(paths, "SYSTEM", paths.Places(str(tmp_path / "etc"), "", ""))
+    monkeypatch.setattr(paths, "SYSTEM", paths.BaseDirectories(str(tmp_path / "etc"), "", ""))
     for directory, cluster in (("etc", "of-root"), ("xdg/taskd", "of-user")):
         (tmp_path / directory).mkdir(parents=True)
         (tmp_path / directory / "taskd.toml").write_text(f'[node]\ncluster = "{cluster}"\n')
@@ -305,8 +305,8 @@ def test_any_value_is_accepted_or_refused_with_a_message(key, value):
 def test_changes_are_sorted_into_those_that_need_a_restart_and_those_that_do_not():
     old = load(None, {}, {"worker.slots": 1, "node.id": 1, "node.log_level": "info"})
     new = load(None, {}, {"worker.slots": 2, "node.id": 2, "node.log_level": "info"})
-    assert changes(old, new) == (["worker.slots"], ["node.id"])
-    assert changes(new, new) == ([], [])
+    assert changed_keys(old, new) == (["worker.slots"], ["node.id"])
+    assert changed_keys(new, new) == ([], [])
     assert set(SETTINGS) >= RELOADABLE
 
 

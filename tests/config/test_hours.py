@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.config.hours import minutes_closed
+from taskd.config.hours import minutes_until_available
 from taskd.config.settings import load
 from taskd.errors import ConfigError
 
@@ -17,7 +17,7 @@ DAYS = {"Mon": 21, "Tue": 22, "Fri": 25, "Sat": 26, "Sun": 27}  # of December 20
 
 def closed(hours: tuple[str, ...], day: str, time: str) -> int:
     hour, minute = map(int, time.split(":"))
-    return minutes_closed(hours, datetime(2026, 12, DAYS[day], hour, minute, 59))
+    return minutes_until_available(hours, datetime(2026, 12, DAYS[day], hour, minute, 59))
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks import bounds
-from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks import size_limits
+from taskd.core.tasks.arrays import array_id, array_task_id
 from taskd.core.tasks.spec import (
     ERROR_TEXT_CHARS_MAX,
     OUTPUT_TAIL_BYTES,
@@ -36,7 +36,7 @@ from taskd.errors import TooLarge
 from taskd.files.archive import INLINE_BYTES_MAX
 from taskd.protocol import frames
 from taskd.protocol import messages as msg
-from taskd.scheduler.replication.merge_rules import join
+from taskd.scheduler.replication.merge_rules import merge_rows
 from taskd.scheduler.replication.page_sender import PAGE_BYTES
 from taskd.worker.state.reports import FINISHED_BYTES_MAX
 from taskd.worker.supervisor.shim.attempt_output import WARNING_CHARS_MAX, WARNINGS_MAX
@@ -58,7 +58,7 @@ BAD_REPORTS = {
     "frame": (encode(Report(result=bytes(frames.FRAME_BYTES_MAX))), "ResultTooLarge"),
     "output": (encode(Report(stdout_tail=bytes(9 << 20))), "ResultTooLarge"),
     "result": (encode(Report(result=b"1" * (RESULT_BYTES_MAX + 1))), "ResultTooLarge"),
-    "deep result": (encode(Report(result=nested(bounds.RESULT_DEPTH_MAX + 1))), "ResultTooLarge"),
+    "deep result": (encode(Report(result=nested(size_limits.RESULT_DEPTH_MAX + 1))), "ResultTooLarge"),
     "deep report": (b"\x81\xa1x" + b"\x91" * 5000 + b"\x01", "UnreadableReport"),
     "garbage": (b"\xc1", "UnreadableReport"),
     "not UTF-8": (b"\x81\xa5error\x81\xa4type\xa1\xff", "UnreadableReport"),
@@ -103,8 +103,8 @@ def world() -> WiredWorld:
 def test_the_largest_row_fits_into_a_frame() -> None:
     growth_bytes = 1 << 10  # The leader adds a job number to a spec, and a count of restarts.
     without_attempts = encode(Record([], True, 1.0, WIDE * 4096, COMMIT, COMMIT))
-    assert bounds.SPEC_BYTES_MAX + growth_bytes + bounds.RECORD_BYTES_MAX <= ROW_BYTES_MAX
-    assert bounds.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= ROW_BYTES_MAX
+    assert size_limits.SPEC_BYTES_MAX + growth_bytes + size_limits.RECORD_BYTES_MAX <= ROW_BYTES_MAX
+    assert size_limits.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= ROW_BYTES_MAX
     name = WIDE * 255
     row = msg.TaskRow(
         bytes(16), 255, -LARGEST, name, name, WIDE * 4096, name, 1.0, 1.0, 1.0, TERM.epoch, LARGEST, LARGEST, LARGEST,
@@ -113,8 +113,8 @@ def test_the_largest_row_fits_into_a_frame() -> None:
     terms = (COMMIT,) * 25_000  # A change of leaders in every hour of three years.
     frames.encode(msg.Page(TERM, LARGEST, (row,), terms, is_last=False))
     frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), terms, is_last=True))
-    assert PAGE_BYTES + bounds.SPEC_BYTES_MAX + growth_bytes < ROW_BYTES_MAX  # any batch, also in Run
-    assert FINISHED_BYTES_MAX + bounds.REPORT_BYTES_MAX < ROW_BYTES_MAX
+    assert PAGE_BYTES + size_limits.SPEC_BYTES_MAX + growth_bytes < ROW_BYTES_MAX  # any batch, also in Run
+    assert FINISHED_BYTES_MAX + size_limits.REPORT_BYTES_MAX < ROW_BYTES_MAX
 
 
 def test_the_largest_lawful_report_is_kept() -> None:
@@ -128,14 +128,15 @@ def test_the_largest_lawful_report_is_kept() -> None:
         warnings=(WIDE * WARNING_CHARS_MAX,) * 2 * WARNINGS_MAX,
     )
     ended = msg.AttemptEnded(msg.AttemptKey(bytes(16), 1, TERM, 1), Outcome.OK, 1.0, 2.0, encode(report))
-    assert bounds.bounded_end(ended) == ended
-    assert 3 * bounds.REPORT_BYTES_MAX < bounds.RECORD_BYTES_MAX  # The last report and the checkpoint always stay.
+    assert size_limits.sanitize_attempt_ended(ended) == ended
+    # The last report and the checkpoint always stay.
+    assert 3 * size_limits.REPORT_BYTES_MAX < size_limits.RECORD_BYTES_MAX
 
 
 @pytest.mark.parametrize(
     "result",
     [
-        nested(bounds.RESULT_DEPTH_MAX),
+        nested(size_limits.RESULT_DEPTH_MAX),
         b"[" + b",".join([b'{"a":[]}'] * 1000) + b"]",
         b'"' + b"[" * 1000 + b'"',
         b'["\\\\","","\\"' + b"{" * 1000 + b'"]',
@@ -200,22 +201,22 @@ def test_numbers_that_no_leader_accepts_are_not_sent(world: WiredWorld, outcome:
 
 def test_old_reports_are_dropped_by_bytes_but_not_the_checkpoint(world: WiredWorld) -> None:
     resuming = FilesSpec(fetch=("a",), resume=True)
-    (task,) = world.submit(retries=9, backoff=AT_ONCE, files=resuming, input=bytes(bounds.SPEC_BYTES_MAX - 300))
-    copy = msg.CheckpointCopy(1, "0" * 64, (), "1" * 64, 1, 1.0, 1.0, is_final=True)
-    copies = msg.CopyStatus(msg.AttemptOrigin("beginning", "", ""), copy)
+    (task,) = world.submit(retries=9, backoff=AT_ONCE, files=resuming, input=bytes(size_limits.SPEC_BYTES_MAX - 300))
+    copy = msg.DirectorySnapshot(1, "0" * 64, (), "1" * 64, 1, 1.0, 1.0, is_final=True)
+    copies = msg.SnapshotStatus(msg.AttemptOrigin("beginning", "", ""), copy)
     for number in range(10):
-        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 1000), copies=None if number else copies)
+        report = Report(stdout_tail=bytes(size_limits.REPORT_BYTES_MAX - 1000), snapshots=None if number else copies)
         world.report(Outcome.EXIT_NONZERO, encode(report))
     attempts = world.record(task).attempts
     assert [attempt.number for attempt in attempts if attempt.report] == [7, 8, 9, 10]
-    assert attempts[0].copies == (copy,)
+    assert attempts[0].snapshots == (copy,)
     assert world.is_replicated()
 
 
 def test_a_task_that_is_given_back_without_end_forgets_its_oldest_attempts(
     world: WiredWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounds, "RECORD_BYTES_MAX", 1000)
+    monkeypatch.setattr(size_limits, "RECORD_BYTES_MAX", 1000)
     (task,) = world.submit()
     for _ in range(50):
         world.report(Outcome.PREEMPTED, b"")
@@ -234,17 +235,17 @@ def failed_row(task_id: bytes, term: msg.Term, reports: list[bytes]) -> msg.Task
 
 
 def test_a_join_of_two_full_records_is_bounded() -> None:
-    reports = [encode(Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 200)))] * 3
+    reports = [encode(Report(stdout_tail=bytes(size_limits.REPORT_BYTES_MAX - 200)))] * 3
     one, other = (failed_row(bytes(16), msg.Term(1, node_id, 1), reports) for node_id in (1, 2))
-    assert len(join(one, other, COMMIT).record) <= bounds.RECORD_BYTES_MAX
+    assert len(merge_rows(one, other, COMMIT).record) <= size_limits.RECORD_BYTES_MAX
 
 
 @pytest.mark.parametrize("is_array", [False, True])
 def test_the_leader_refuses_a_spec_that_is_too_large(world: WiredWorld, is_array: bool) -> None:
     """The API checks a submission, but then adds conditions. And a retry of an array can have many more ranges."""
-    spec = TaskSpec("command", input=bytes(bounds.SPEC_BYTES_MAX))
+    spec = TaskSpec("command", input=bytes(size_limits.SPEC_BYTES_MAX))
     if is_array:
-        spec = TaskSpec("command", array=ArraySpec(((1, 1),), items=(bytes(bounds.ARRAY_SPEC_BYTES_MAX),)))
+        spec = TaskSpec("command", array=ArraySpec(((1, 1),), items=(bytes(size_limits.ARRAY_SPEC_BYTES_MAX),)))
     reply = world.ask(lambda call: ev.Submitted(call, [ev.NewTask(world.fresh_id(), spec, encode(spec))]))
     assert isinstance(reply, TooLarge)
     assert not world.hosts[1].rows
@@ -256,7 +257,7 @@ def test_a_long_item_does_not_make_a_name_that_standbys_refuse(world: WiredWorld
     spec = TaskSpec("command", name="{}", argv=("true",), array=ArraySpec(((1, 1),), items=items))
     world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
     world.run(1.0)
-    assert entry_id(array, 1) in world.hosts[2].rows
+    assert array_task_id(array, 1) in world.hosts[2].rows
     assert world.is_replicated()
 
 

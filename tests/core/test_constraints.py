@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.tasks.constraints import VALUES_MAX, Constraint, is_label_key, matches, parse, parse_new
+from taskd.core.tasks.constraints import VALUES_MAX, Constraint, is_label_key, matches, parse, parse_submitted
 
 
 @pytest.mark.parametrize(
@@ -110,13 +110,13 @@ def test_sizes_are_compared_as_bytes(label, wanted):
     labels = {"gpu.memory": f"{label[0]}{label[1]}"}
     difference = label[0] * FACTORS[label[1]] - wanted[0] * FACTORS[wanted[1]]
     for sign, is_met in {">=": difference >= 0, "=": difference == 0, "!=": difference != 0}.items():
-        assert matches(parse(parse_new(f"gpu.memory{sign}{wanted[0]}{wanted[1]}").text), labels) == is_met
+        assert matches(parse(parse_submitted(f"gpu.memory{sign}{wanted[0]}{wanted[1]}").text), labels) == is_met
 
 
 @pytest.mark.parametrize("comparison", [">=40", "=40", "!=40", " in 40GiB,80", "=large"])
 def test_the_memory_of_a_gpu_needs_a_unit(comparison):
     with pytest.raises(ValueError, match="needs a size with a unit"):
-        parse_new(f"gpu.memory{comparison}")
+        parse_submitted(f"gpu.memory{comparison}")
 
 
 def test_other_labels_are_equal_only_as_text():

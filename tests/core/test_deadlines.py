@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.deadlines import GARBAGE_MIN, Deadlines
+from taskd.core.deadlines import STALE_ITEMS_MIN, Deadlines
 
 Operation = tuple[str, int, float]
 
@@ -54,7 +54,7 @@ def test_cleared_and_moved_deadlines_do_not_pile_up(operations: list[Operation])
                 deadlines.set(key, time)
             else:
                 deadlines.clear(key)
-            assert len(deadlines._heap) <= GARBAGE_MIN + 2 * len(deadlines)
+            assert len(deadlines._heap) <= STALE_ITEMS_MIN + 2 * len(deadlines)
 
 
 def test_setting_and_clearing_a_deadline_does_not_grow_memory() -> None:
@@ -65,6 +65,6 @@ def test_setting_and_clearing_a_deadline_does_not_grow_memory() -> None:
         deadlines.set("near", 5.0)
         deadlines.clear("near")
     deadlines.set("near", 5.0)
-    assert len(deadlines._heap) <= GARBAGE_MIN + 4
+    assert len(deadlines._heap) <= STALE_ITEMS_MIN + 4
     assert deadlines.pop_due(5.0) == ["near"]
     assert deadlines.pop_due(5.0) == []

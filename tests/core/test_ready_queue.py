@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.tasks.backlog import due_of, timed_id_of
-from taskd.core.tasks.class_queue import GARBAGE_MIN, ClassQueue, rank_of
+from taskd.core.tasks.backlog import pack_timed_id, unpack_timed_id
+from taskd.core.tasks.class_queue import STALE_RANKS_MIN, ClassQueue, rank_of
 from taskd.core.tasks.ready_queue import CLASSES_KEPT, ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState
@@ -49,7 +49,7 @@ def test_the_order_is_by_priority_age_and_id_after_any_removal(
     assert [queue.position(it, lambda scheduling_class: 0) for it in expected] == list(range(len(expected)))
     again = data.draw(st.integers(0, 3))
     popped = []
-    while queue.waiting():
+    while queue.waiting_counts():
         it = queue.pop(first(queue))
         if again:  # A task that comes back keeps its place.
             again -= 1
@@ -106,8 +106,8 @@ def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
     queue = ReadyQueue(10_000)
     for number in range(2 * CLASSES_KEPT):
         spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
-        queue.load(spec, timed_id_of(1e9, number.to_bytes(16, "big")))
-    assert sum(queue.waiting().values()) == 2 * CLASSES_KEPT
+        queue.load(spec, pack_timed_id(1e9, number.to_bytes(16, "big")))
+    assert sum(queue.waiting_counts().values()) == 2 * CLASSES_KEPT
 
 
 def test_cancelled_tasks_leave_nothing_behind() -> None:
@@ -117,9 +117,9 @@ def test_cancelled_tasks_leave_nothing_behind() -> None:
         queue.push(it)
     for it in tasks:
         queue.remove(it)
-    assert not queue.waiting()
+    assert not queue.waiting_counts()
     (class_queue,) = queue._class_queues.values()
-    assert len(class_queue._heap) <= GARBAGE_MIN
+    assert len(class_queue._heap) <= STALE_RANKS_MIN
 
 
 def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None:
@@ -134,8 +134,8 @@ def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None
 def test_a_page_goes_over_priorities_in_their_order() -> None:
     queue = ReadyQueue(window=12)
     for place, priority in enumerate((1, 3, 2)):
-        timed_ids = b"".join(timed_id_of(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
+        timed_ids = b"".join(pack_timed_id(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
         queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), timed_ids)
     ((class_queue, page),) = queue.next_pages(1024)
-    assert [due_of(timed_id)[0] - 1e9 for timed_id in page] == [1, 11, 21, 2, 12, 22]
+    assert [unpack_timed_id(timed_id)[0] - 1e9 for timed_id in page] == [1, 11, 21, 2, 12, 22]
     assert len(class_queue) == 9

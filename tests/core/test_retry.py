@@ -42,7 +42,7 @@ class Fixed(Random):
     st.integers(0, 100),
 )
 def test_the_wait_is_within_its_bounds_however_often_it_failed(backoff: Backoff, count: int, seed: int) -> None:
-    wait_s = retry.delay_s(backoff, count, Random(seed))
+    wait_s = retry.backoff_delay_s(backoff, count, Random(seed))
     try:
         plain_s = min(backoff.initial_s * backoff.factor ** (count - 1), backoff.max_s)
     except OverflowError:
@@ -53,25 +53,25 @@ def test_the_wait_is_within_its_bounds_however_often_it_failed(backoff: Backoff,
 @pytest.mark.parametrize(("count", "plain_s"), [(1, 10.0), (2, 30.0), (3, 90.0), (4, 100.0), (10_000, 100.0)])
 def test_the_wait_grows_up_to_its_maximum(count: int, plain_s: float) -> None:
     backoff = Backoff(initial_s=10.0, factor=3.0, max_s=100.0, jitter=0.5)
-    assert retry.delay_s(backoff, count, Fixed(0.5)) == pytest.approx(plain_s)
-    assert retry.delay_s(backoff, count, Fixed(0.0)) == pytest.approx(plain_s * 0.5)
-    assert retry.delay_s(backoff, count, Fixed(1 - 1e-12)) == pytest.approx(plain_s * 1.5)
+    assert retry.backoff_delay_s(backoff, count, Fixed(0.5)) == pytest.approx(plain_s)
+    assert retry.backoff_delay_s(backoff, count, Fixed(0.0)) == pytest.approx(plain_s * 0.5)
+    assert retry.backoff_delay_s(backoff, count, Fixed(1 - 1e-12)) == pytest.approx(plain_s * 1.5)
 
 
 def test_no_wait_stays_none_where_the_factor_overflows() -> None:
-    assert retry.delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, Fixed(0.5)) == 0.0
+    assert retry.backoff_delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, Fixed(0.5)) == 0.0
 
 
 def test_only_failures_of_the_task_itself_count_against_retries() -> None:
-    assert retry.failures(record(*Outcome, None)) == len(Outcome) - 5
-    assert retry.failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
+    assert retry.count_failures(record(*Outcome, None)) == len(Outcome) - 5
+    assert retry.count_failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
 
 
 def test_only_started_attempts_count_as_worker_losses() -> None:
-    assert retry.losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None).attempts) == 2
-    assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_utc=0.0).attempts) == 0
+    assert retry.count_losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None).attempts) == 2
+    assert retry.count_losses(record(Outcome.LOST, Outcome.LOST, started_utc=0.0).attempts) == 0
 
 
 def test_many_unstarted_lost_attempts_count_as_one_loss() -> None:
-    assert retry.losses(record(*[Outcome.LOST] * 19, started_utc=0.0).attempts) == 1
-    assert retry.losses(record(*[Outcome.LOST] * 20, started_utc=0.0).attempts) == 2
+    assert retry.count_losses(record(*[Outcome.LOST] * 19, started_utc=0.0).attempts) == 1
+    assert retry.count_losses(record(*[Outcome.LOST] * 20, started_utc=0.0).attempts) == 2

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import (
     FINAL,
     TRANSITIONS,
@@ -21,7 +21,7 @@ from taskd.core.tasks.spec import (
     TaskState,
     decode_record,
     encode,
-    to_thousandths,
+    to_milli_units,
 )  # fmt: skip
 from taskd.core.tasks.task import IllegalTransition, Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
@@ -76,7 +76,7 @@ def test_states_and_outcomes_keep_the_numbers_they_are_stored_by() -> None:
         "scheduled": 1, "waiting": 2, "queued": 3, "open": 4, "assigned": 5, "running": 6, "retrying": 7,
         "cancelling": 8, "deferred": 9, "succeeded": 20, "failed": 21, "cancelled": 22, "timed_out": 23, "expired": 24,
     }  # fmt: skip
-    assert {outcome.word: int(outcome) for outcome in Outcome} == {
+    assert {outcome.display_name: int(outcome) for outcome in Outcome} == {
         "ok": 0, "exit_nonzero": 1, "exception": 2, "signal": 3, "oom": 4, "timeout": 5, "lost": 6, "spawn_failed": 7,
         "preempted": 8, "returned": 9, "unavailable": 10,
     }  # fmt: skip
@@ -223,7 +223,7 @@ def arrays() -> None:
         world.run(2)
         if outcome is None:
             world.cancel(array)
-            world.end(entry_id(array, 1), Outcome.SIGNAL)
+            world.end(array_task_id(array, 1), Outcome.SIGNAL)
 
 
 def test_every_move_of_the_table_is_made(moves: set[tuple[TaskState, TaskState]]) -> None:
@@ -263,4 +263,4 @@ def test_a_task_without_an_open_attempt_has_no_key_after_the_disk() -> None:
     ("amount", "expected"), [(1, 1000), (0.5, 500), (0.0004, 0), (0.0006, 1), (1 << 40, 1000 << 40)]
 )
 def test_units_are_thousandths(amount: float, expected: int) -> None:
-    assert to_thousandths(amount) == expected
+    assert to_milli_units(amount) == expected

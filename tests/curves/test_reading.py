@@ -16,15 +16,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.curves import process
-from taskd.curves.joining import AttemptSeries, curves_of
-from taskd.curves.lines import read_line
+from taskd.curves.joining import AttemptSeries, join_curves
+from taskd.curves.lines import parse_line
 from taskd.curves.newest import OutputTails
-from taskd.curves.process import Readings
+from taskd.curves.process import ReadStateCache
 from taskd.curves.queries import RecordedStream, StoredStream, StreamSeries
-from taskd.curves.series import NAMES_MAX, MetricReader, Series, of_both_streams
+from taskd.curves.series import NAMES_MAX, MetricReader, Series, combine_streams
 from taskd.protocol.messages import NewestMetrics
 from taskd.schema.curves import Curve
-from taskd.util.system.linux import drop_before
+from taskd.util.system.linux import punch_hole_before
 
 # Real output without a terminal. "logged" has the values from the library's own history or callback.
 RECORDINGS = sorted(Path(__file__).with_name("recordings").glob("*.json"))
@@ -32,12 +32,12 @@ REFERENCE = Path(__file__).parents[2] / "docs/reference/metrics.md"
 
 
 def series_of(text: str) -> dict[str, Series]:
-    answer = Readings().answer(RecordedStream(text.encode(), is_whole=True), 1000)
+    answer = ReadStateCache().handle_request(RecordedStream(text.encode(), is_whole=True), 1000)
     return msgspec.msgpack.decode(msgspec.msgpack.encode(answer), type=StreamSeries).series
 
 
 def curves(stdout: str, stderr: str = "") -> dict[str, Curve]:
-    return curves_of([AttemptSeries(of_both_streams(series_of(stdout), series_of(stderr)), False)], 1000)
+    return join_curves([AttemptSeries(combine_streams(series_of(stdout), series_of(stderr)), False)], 1000)
 
 
 def newest(*outputs: str) -> dict[str, float]:
@@ -70,7 +70,7 @@ def test_the_curves_of_real_programs_are_what_they_have_logged(path: Path) -> No
 
 @pytest.mark.parametrize(("line", "meaning"), re.findall(r"^\| `(.+?)` \| (.+) \|$", REFERENCE.read_text(), re.M))
 def test_the_examples_of_the_reference(line: str, meaning: str) -> None:
-    metrics, position, counter, _ = read_line(line)
+    metrics, position, counter, _ = parse_line(line)
     numbers = [*position.items(), *([] if counter is None else [("step", counter)]), *metrics.items()]
     assert (", ".join(f"`{name}` {value:g}" for name, value in numbers) or "nothing") == meaning
 
@@ -79,7 +79,7 @@ def test_the_examples_of_the_reference(line: str, meaning: str) -> None:
 def test_objects_are_read_as_python_reads_them(values: dict[str, float]) -> None:
     whole = {"text": "a: 1, {'b': \"2", "list": [1, {"c": 2}], "val": values, "flag": True}
     for line in json.dumps(whole), repr(whole):
-        assert repr(read_line(line).metrics) == repr({f"val.{name}": float(it) for name, it in values.items()})
+        assert repr(parse_line(line).metrics) == repr({f"val.{name}": float(it) for name, it in values.items()})
 
 
 @pytest.mark.parametrize("path", RECORDINGS, ids=lambda path: path.stem)
@@ -230,7 +230,7 @@ def test_any_output_gives_what_other_nodes_accept(line: str) -> None:
 )
 def test_attempts_are_joined(later: str, axis: str, x: list[float], y: list[float]) -> None:
     attempts = [AttemptSeries(series_of(text), False) for text in (epochs(1, 4), later)]
-    curve = curves_of(attempts, 1000)["loss"]
+    curve = join_curves(attempts, 1000)["loss"]
     assert (curve.axis, curve.x, curve.y) == (axis, x, y)
 
 
@@ -238,7 +238,7 @@ def test_attempts_are_joined(later: str, axis: str, x: list[float], y: list[floa
 def test_a_checkpoint_within_an_epoch_leaves_each_step_once(resumed_at: int) -> None:
     lines = [f"epoch {count // 5} step {count % 5} loss={count}\n" for count in range(15)]
     attempts = [AttemptSeries(series_of("".join(part)), False) for part in (lines[:10], lines[resumed_at:])]
-    assert curves_of(attempts, 1000)["loss"].y == list(range(15))
+    assert join_curves(attempts, 1000)["loss"].y == list(range(15))
 
 
 def test_a_bar_of_several_lines_adds_no_point_for_an_unchanged_value() -> None:
@@ -250,26 +250,26 @@ def test_more_streams_than_fit_into_memory_are_all_read(tmp_path: Path, monkeypa
     monkeypatch.setattr(process, "STREAMS_MAX", 1)
     (tmp_path / "stdout").write_text(epochs(1, 10_000))
     sources = [StoredStream(f"{tmp_path}/stdout", f"{tmp_path}/{name}", has_ended=True) for name in "ab"]
-    readings = Readings()
+    readings = ReadStateCache()
     for source in sources:
-        while readings.answer(source, 10).unread_bytes:
+        while readings.handle_request(source, 10).unread_bytes:
             pass
-    monkeypatch.setattr(process, "TURN_S", 0.0)
-    assert [readings.answer(source, 10).unread_bytes for source in sources] == [0, 0]
+    monkeypatch.setattr(process, "TIME_SLICE_S", 0.0)
+    assert [readings.handle_request(source, 10).unread_bytes for source in sources] == [0, 0]
 
 
 def test_a_missing_attempt_breaks_the_line() -> None:
     attempts = [AttemptSeries(series_of(text), not text) for text in (epochs(1, 2), "", epochs(8, 9))]
-    assert curves_of(attempts, 1000)["loss"].y == [1, 1, None, 1, 1]
+    assert join_curves(attempts, 1000)["loss"].y == [1, 1, None, 1, 1]
 
 
 def test_stored_points_outlive_the_process_and_the_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read() -> tuple[int, bool]:
-        readings = Readings()
-        readings.answer(source, 10)
+        readings = ReadStateCache()
+        readings.handle_request(source, 10)
         while readings.has_work:
-            readings.work()
-        answer = readings.answer(source, 10)
+            readings.read_ahead()
+        answer = readings.handle_request(source, 10)
         return answer.series["loss"].size, answer.has_dropped
 
     monkeypatch.setattr(process, "SAVE_EVERY_BYTES", 1)
@@ -277,7 +277,7 @@ def test_stored_points_outlive_the_process_and_the_output(tmp_path: Path, monkey
     with open(source.path, "ab", buffering=0) as file:
         file.write(epochs(1, 10_000).encode())
         assert read() == (10_000, False)
-        drop_before(file.fileno(), 100_000)
+        punch_hole_before(file.fileno(), 100_000)
         file.write(epochs(10_001, 10_001).encode())
     assert read() == (10_001, False)
     os.truncate(source.cache_path, 100)

@@ -58,7 +58,7 @@ class FakeMesh:
     def disconnect(self, node_id: int, reason: str) -> None: ...
 
 
-OTHER_HANDLERS = {fx.Forged: lambda effect: None, fx.StartRun: lambda effect: None}
+OTHER_HANDLERS = {fx.ReportForgery: lambda effect: None, fx.StartRun: lambda effect: None}
 
 
 @asynccontextmanager

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from taskd.daemon import addresses as addresses_module
-from taskd.daemon.addresses import Addresses
-from taskd.transport.address_book import MET_KEPT_S, AddressBook
+from taskd.daemon.addresses import AddressPersister
+from taskd.transport.address_book import PERSIST_VERIFIED_S, AddressBook
 from taskd.transport.connection import monotonic
-from taskd.transport.handshake_limits import KNOWN_S, SOURCES_MAX, STRANGERS_BURST, HandshakeLimiter
+from taskd.transport.handshake_limits import KNOWN_TTL_S, SOURCES_MAX, UNKNOWN_TOTAL_BURST, HandshakeLimiter
 
 
 class Net:
@@ -37,13 +37,13 @@ class Net:
 def loaded(path: Path) -> HandshakeLimiter:
     """The gate of the next process."""
     net = Net()
-    Addresses(path, net).load()
+    AddressPersister(path, net).load()
     return net.handshake_limiter
 
 
-async def stopped(addresses: Addresses) -> None:
+async def stopped(addresses: AddressPersister) -> None:
     """Kept until the daemon stops."""
-    keeping = asyncio.create_task(addresses.keep_saving())
+    keeping = asyncio.create_task(addresses.save_periodically())
     await asyncio.sleep(0)
     keeping.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -54,23 +54,23 @@ async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path
     path = tmp_path / "addresses.json"
     handshake_limiter = loaded(path)
     handshake_limiter.on_hello("10.0.0.7", monotonic())
-    handshake_limiter.on_hello("10.0.0.8", monotonic() - KNOWN_S - 1.0)
-    handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_S - 1.0)
+    handshake_limiter.on_hello("10.0.0.8", monotonic() - KNOWN_TTL_S - 1.0)
+    handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_TTL_S - 1.0)
     await stopped(
-        Addresses(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
+        AddressPersister(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
     )  # It came long ago, and has stayed since.
     assert path.stat().st_mode & 0o777 == 0o600
 
     now = monotonic()
     handshake_limiter = loaded(path)
-    for number in range(2 * int(STRANGERS_BURST)):
+    for number in range(2 * int(UNKNOWN_TOTAL_BURST)):
         handshake_limiter.admit(f"10.1.{number >> 8}.{number & 255}", now)
     assert handshake_limiter.admit("10.0.0.7", now) == handshake_limiter.admit("10.0.0.9", now) == ""
     assert "unknown peers" in handshake_limiter.admit("10.0.0.8", now)
 
 
 async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(addresses_module, "SAVE_EVERY_S", 0.0)
+    monkeypatch.setattr(addresses_module, "SAVE_INTERVAL_S", 0.0)
     is_saved = asyncio.Event()
     loop = asyncio.get_running_loop()
     really = addresses_module.save_private
@@ -83,7 +83,7 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
     handshake_limiter = HandshakeLimiter(monotonic())
     handshake_limiter.on_hello("10.0.0.7", monotonic())
     keeping = asyncio.create_task(
-        Addresses(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).keep_saving()
+        AddressPersister(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).save_periodically()
     )
     async with asyncio.timeout(20):
         await is_saved.wait()
@@ -96,7 +96,7 @@ async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeyp
 def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     now_utc = time.time()
-    kept = {"10.0.0.1": now_utc - KNOWN_S - 10.0, "10.0.0.2": now_utc + 1e6}  # The clock was set back meanwhile.
+    kept = {"10.0.0.1": now_utc - KNOWN_TTL_S - 10.0, "10.0.0.2": now_utc + 1e6}  # The clock was set back meanwhile.
     kept |= {f"10.1.{number >> 8}.{number & 255}": now_utc - number / 100 for number in range(SOURCES_MAX + 100)}
     path.write_text(json.dumps({"hosts": kept}))
     path.chmod(0o600)
@@ -121,7 +121,7 @@ def test_an_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, cap
 async def test_a_failed_save_does_not_stop_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "addresses.json").mkdir()
     with caplog.at_level(logging.INFO, "taskd"):
-        await stopped(Addresses(tmp_path / "addresses.json", Net("10.0.0.1")))
+        await stopped(AddressPersister(tmp_path / "addresses.json", Net("10.0.0.1")))
     assert [it.message for it in caplog.records] == ["cannot write the known addresses file"]
 
 
@@ -129,9 +129,9 @@ async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: 
     path, now = tmp_path / "addresses.json", monotonic()
     net = Net()
     net.address_book.on_reached(1, "a" * 32, "10.0.0.1:7710", now)
-    net.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - MET_KEPT_S)
-    await stopped(Addresses(path, net))
+    net.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - PERSIST_VERIFIED_S)
+    await stopped(AddressPersister(path, net))
     again = Net()
-    Addresses(path, again).load()
-    assert again.address_book.where_met(now) == {1: "10.0.0.1:7710"}
-    assert again.address_book.is_met(1), "so that it is dialled often"
+    AddressPersister(path, again).load()
+    assert again.address_book.recent_addresses(now) == {1: "10.0.0.1:7710"}
+    assert again.address_book.is_verified(1), "so that it is dialled often"

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Condition, FilesSpec
 from taskd.fileserver.schedulers import Cluster
 from taskd.store.base import Query
@@ -73,16 +73,16 @@ async def test_a_clock_that_is_ahead_makes_no_result_old(lab: SimulatedLab) -> N
 
 async def test_results_are_safe_while_their_sweep_runs_or_a_task_waits_for_them(lab: SimulatedLab) -> None:
     array = lab.world.submit_array(2, owner="ana", files=FilesSpec(fetch=("out",)))
-    await lab.finish(entry_id(array, 1), b"first of the sweep")
+    await lab.finish(array_task_id(array, 1), b"first of the sweep")
     source = await lab.run("ana", b"for the next step")
     (step,) = lab.world.submit(owner="ana", after=(Condition(source),), files=FilesSpec(after_files=True))
     await lab.pass_days(10)
     assert await lab.clean(source) == {named(b"for the next step")}
-    assert lab.leader.files.access.store.all_old() == []
-    await lab.finish(entry_id(array, 2), b"second")
+    assert lab.leader.files.access.store.list_evictable() == []
+    await lab.finish(array_task_id(array, 2), b"second")
     lab.world.end(step)
     await lab.pass_days(2)
-    assert [it.name for it in lab.leader.files.access.store.all_old()] == [named(b"for the next step")]
+    assert [it.name for it in lab.leader.files.access.store.list_evictable()] == [named(b"for the next step")]
 
 
 async def test_a_submission_that_is_being_written_keeps_its_inputs_from_a_clean(lab: SimulatedLab) -> None:
@@ -133,10 +133,10 @@ async def test_an_eviction_proves_nothing_if_a_connected_scheduler_does_not_answ
     name = await result(lab, "ana", 100)
     await lab.pass_days(9)
     files = lab.leader.files
-    files.access.store.evict(*files.access.store.all_old())
-    assert await files.deletion.absent({name}) == {}
+    files.access.store.evict(*files.access.store.list_evictable())
+    assert await files.deletion.find_absent({name}) == {}
     await lab.leader.connect(Cluster(1, (replace(lab.schedulers[1].port, port=free_port()),)))
-    assert await files.deletion.absent({name}) == {name: None}
+    assert await files.deletion.find_absent({name}) == {name: None}
 
 
 async def test_a_new_disk_gets_the_old_results_too(lab: SimulatedLab) -> None:
@@ -156,10 +156,10 @@ async def test_a_small_scheduler_evicts_only_its_own_copy_and_does_not_fetch_it_
         await lab.clean(await lab.run("bob", os.urandom(600 * KIB)))
         await lab.pass_days(2)
         assert (set(small.stored()), set(large.stored())) == (set(), {old})
-        assert await small.files.deletion.absent({old}) == {}
+        assert await small.files.deletion.find_absent({old}) == {}
         assert (await small.ask("GET", old)).status == 200
         await lab.pass_days(1)
-        assert [each.files.access.store.is_old(old) for each in lab.schedulers] == [True, True]
+        assert [each.files.access.store.is_evictable(old) for each in lab.schedulers] == [True, True]
 
 
 async def test_a_clean_reaches_what_only_a_standby_still_has(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from taskd.api.service import ApiRequest, ApiResponse, Caller
-from taskd.core.effects import Forged
+from taskd.core.effects import ReportForgery
 from taskd.daemon.audit import AuditLog
 from taskd.protocol.messages import AttemptKey, Term
 
@@ -21,7 +21,7 @@ NOW_UTC = 1_800_000_000.25
 def record(audit: AuditLog, path: str = "/v1/tasks", status: int = 200, method: str = "POST") -> None:
     caller = Caller("ann", False)
     request = ApiRequest(method, path, {"wait": "5"}, caller, b"secret body", source="pid 7 uid 1000")
-    audit.record(request, ApiResponse(status, did="submitted 1" if status < 400 else ""), NOW_UTC)
+    audit.record(request, ApiResponse(status, audit_note="submitted 1" if status < 400 else ""), NOW_UTC)
 
 
 def lines(path: Path) -> list[dict[str, Any]]:
@@ -45,7 +45,7 @@ def test_made_up_results_are_noted_once_a_minute_for_each_worker(tmp_path: Path)
     audit = AuditLog(path, 1 << 20)
     key = AttemptKey(bytes(16), 2, Term(7, 1, 5), 9, b"x" * 16)
     for worker in (11, 11, 12):
-        audit.record_forgery(Forged(worker, "Finished", key, 3))
+        audit.record_forgery(ReportForgery(worker, "Finished", key, 3))
     assert [(line["source"], line["method"], line["status"]) for line in lines(path)] == [
         ("node 11", "Finished", 403), ("node 12", "Finished", 403)
     ]  # fmt: skip
@@ -114,7 +114,7 @@ def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.Lo
 
 def test_an_error_after_a_change_is_not_logged_as_a_refusal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     request = ApiRequest("DELETE", "/v1/node/services/shop", {}, Caller("ann", False))
-    drain_timed_out = ApiResponse(409, did="deregistered the service shop")
+    drain_timed_out = ApiResponse(409, audit_note="deregistered the service shop")
     with caplog.at_level(logging.INFO, "taskd"):
         AuditLog(tmp_path / "audit.log", 0).record(request, drain_timed_out, NOW_UTC)
     assert [it.message for it in caplog.records] == ["ann deregistered the service shop"]

@@ -28,7 +28,7 @@ async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.Monkey
     closing = paused(tmp_path / "pause.json", 0.2)
     first = closing.apply_to(OFFER, ())
     assert (first.slots, first.capacity) == (0, OFFER.capacity)
-    assert first.closed.startswith("paused by alice until ")
+    assert first.unavailable_reason.startswith("paused by alice until ")
     told: asyncio.Queue[Any] = asyncio.Queue()
     shell: Any = SimpleNamespace(post_event=told.put_nowait)
     watching = asyncio.create_task(closing.watch(shell, lambda: closing.apply_to(OFFER, ())))
@@ -43,6 +43,8 @@ async def test_a_damaged_file_is_no_pause(tmp_path: Path) -> None:
 
 
 async def test_hours_apply_when_a_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(closing_module, "minutes_closed", lambda hours, local: 3 * 24 * 60)
-    assert "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).closed
-    assert paused(tmp_path / "pause.json", -1).apply_to(OFFER, ("Sat",)).closed.endswith(" by its hours")
+    monkeypatch.setattr(closing_module, "minutes_until_available", lambda hours, local: 3 * 24 * 60)
+    assert (
+        "paused by alice until " in paused(tmp_path / "pause.json", 3600).apply_to(OFFER, ("Sat",)).unavailable_reason
+    )
+    assert paused(tmp_path / "pause.json", -1).apply_to(OFFER, ("Sat",)).unavailable_reason.endswith(" by its hours")

@@ -11,12 +11,12 @@ import pytest
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.daemon.relay import calls as calls_module
 from taskd.daemon.relay import inbox as inbox_module
-from taskd.daemon.relay.calls import BrokenOff, Calls, PeerLost
+from taskd.daemon.relay.calls import PeerCalls, PeerLost, ResponseAborted
 from taskd.errors import Forbidden, NotFound, Unavailable
 from taskd.protocol import messages as msg
 
 LEADER, WORKER = 1, 2
-CHUNK, AHEAD = msg.CHUNK_BYTES_MAX, msg.ANSWER_BYTES_AHEAD_MAX
+CHUNK, AHEAD = msg.CHUNK_BYTES_MAX, msg.RESPONSE_WINDOW_BYTES
 
 
 class Wire:
@@ -25,7 +25,7 @@ class Wire:
     def __init__(self, own_id: int, peer_id: int) -> None:
         self.own_id = own_id
         self.peer_id = peer_id
-        self.peer: Calls
+        self.peer: PeerCalls
         self.is_up = True
         self.own_key: msg.Role = "worker"
         self.is_held = False
@@ -61,23 +61,23 @@ class Pair:
     def __init__(self, answer: Callable[[ApiRequest], Awaitable[ApiResponse]], group: asyncio.TaskGroup) -> None:
         self.to_worker = Wire(LEADER, WORKER)
         self.to_leader = Wire(WORKER, LEADER)
-        self.leader = Calls(group, self.to_worker)
-        self.worker = Calls(group, self.to_leader)
+        self.leader = PeerCalls(group, self.to_worker)
+        self.worker = PeerCalls(group, self.to_leader)
         self.leader.serve(answer)
         self.to_worker.peer, self.to_leader.peer = self.worker, self.leader
 
     async def ask(self, path: str = "/v1/tasks", body: bytes = b"", **query: str) -> ApiResponse:
-        return await self.worker.ask(LEADER, ApiRequest("GET", path, query, Caller("ann", False), body))
+        return await self.worker.send(LEADER, ApiRequest("GET", path, query, Caller("ann", False), body))
 
     def break_connection(self) -> None:
         self.to_worker.is_up = self.to_leader.is_up = False
-        self.leader.peer_down(WORKER)
-        self.worker.peer_down(LEADER)
+        self.leader.on_peer_down(WORKER)
+        self.worker.on_peer_down(LEADER)
 
     async def settled(self) -> None:
         """Once nothing is under way at either end."""
         async with asyncio.timeout(10):
-            while self.leader.open or self.worker.open:  # noqa: ASYNC110  # every turn may be the last
+            while self.leader.open_count or self.worker.open_count:  # noqa: ASYNC110  # every turn may be the last
                 await asyncio.sleep(0)
 
 
@@ -161,7 +161,7 @@ async def test_a_request_comes_whole_and_its_answer_too() -> None:
 async def test_a_user_name_that_would_close_the_connection_is_not_sent() -> None:
     async with joined(echo) as pair:
         with pytest.raises(Forbidden, match="rename this user"):
-            await pair.worker.ask(LEADER, ApiRequest("GET", "/v1/tasks", {}, Caller("ann\x1b", False)))
+            await pair.worker.send(LEADER, ApiRequest("GET", "/v1/tasks", {}, Caller("ann\x1b", False)))
 
 
 async def test_a_request_keeps_the_id_that_names_its_tasks() -> None:
@@ -170,7 +170,7 @@ async def test_a_request_keeps_the_id_that_names_its_tasks() -> None:
 
     request = ApiRequest("POST", "/v1/tasks", {}, Caller("ann", False), bytes(3 * CHUNK), first_id=b"f" * 16)
     async with joined(answer) as pair:
-        assert (await pair.worker.ask(LEADER, request)).body == b"f" * 16
+        assert (await pair.worker.send(LEADER, request)).body == b"f" * 16
 
 
 @pytest.mark.parametrize("key", ["worker", "scheduler"])
@@ -181,7 +181,7 @@ async def test_the_origin_of_a_request_comes_from_the_key_of_the_peer(key: msg.R
     async with joined(answer) as pair:
         pair.to_leader.own_key = key
         request = ApiRequest("POST", "/v1/tasks", {}, Caller("root", True), origin="scheduler")
-        assert (await pair.worker.ask(LEADER, request)).body == key.encode()
+        assert (await pair.worker.send(LEADER, request)).body == key.encode()
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK, CHUNK + 1, 3 * CHUNK, 16 << 20])
@@ -305,7 +305,7 @@ class Peers:
     """Any number of peers of one node, of whose messages only its answers are seen."""
 
     def __init__(self, group: asyncio.TaskGroup, answer: Callable[[ApiRequest], Awaitable[ApiResponse]]) -> None:
-        self.calls = Calls(group, self)
+        self.calls = PeerCalls(group, self)
         self.calls.serve(answer)
         self.statuses: dict[tuple[int, int], int] = {}
 
@@ -335,19 +335,19 @@ async def test_many_peers_together_hold_no_more_than_all_may(monkeypatch: pytest
         for node_id in range(10):
             peers.begin(node_id, 1, bytes(CHUNK))
         assert peers.statuses == {(node_id, 1): 429 for node_id in range(4, 10)}, "the first ones stay"
-        assert peers.calls.open == 4
+        assert peers.calls.open_count == 4
         peers.begin(11, 1, last=True)  # Without a body: it takes no room.
         await loop_turns()
         assert peers.statuses[11, 1] == 201
         for node_id in range(4):
-            peers.calls.peer_down(node_id)
+            peers.calls.on_peer_down(node_id)
         peers.begin(12, 1, bytes(4 * CHUNK), last=True)
         await loop_turns()
         assert peers.statuses[12, 1] == 201, "what has gone takes no room"
         peers.begin(13, 1, bytes(4 * CHUNK), last=True)
         await loop_turns()
         assert peers.statuses[13, 1] == 201, "what was answered takes no room"
-        assert peers.calls.open == 0
+        assert peers.calls.open_count == 0
 
 
 async def test_many_peers_together_have_no_more_calls_than_all_may(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -386,7 +386,7 @@ async def test_stalled_bodies_are_dropped_to_make_space(monkeypatch: pytest.Monk
         release.set()
         await loop_turns()
         assert {node_id for (node_id, _), status in peers.statuses.items() if status == 201} == {1, 4, 5}
-        assert peers.calls.open == 0
+        assert peers.calls.open_count == 0
 
 
 async def test_a_body_that_does_not_end_in_time_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -404,7 +404,7 @@ async def test_a_body_that_does_not_end_in_time_is_given_up(monkeypatch: pytest.
         release.set()
         await loop_turns()
         assert peers.statuses == {(1, 1): 408, (2, 1): 201, (3, 1): 201}, "an answer may take as long as it likes"
-        assert peers.calls.open == 0
+        assert peers.calls.open_count == 0
 
 
 async def test_a_connection_that_breaks_ends_all_calls_on_it() -> None:
@@ -453,7 +453,7 @@ async def test_an_answer_that_breaks_is_seen_to_break() -> None:
         response = await pair.ask()
         assert response.stream is not None
         assert await anext(response.stream) == b"first"
-        with pytest.raises(BrokenOff, match="aborted its response"):
+        with pytest.raises(ResponseAborted, match="aborted its response"):
             await anext(response.stream)
 
 
@@ -471,7 +471,7 @@ async def test_a_bug_in_one_answer_costs_that_call_alone(is_streaming: bool) -> 
         raise ZeroDivisionError
 
     async with joined(answer) as pair:
-        with pytest.raises(BrokenOff, match="aborted its response"):
+        with pytest.raises(ResponseAborted, match="aborted its response"):
             await read(await pair.ask("/bad"))
         assert (await pair.ask("/good")).status == 201
 
@@ -513,5 +513,5 @@ async def test_messages_for_unknown_calls_are_ignored() -> None:
             msg.Taken(7, 100), msg.Abandon(7, True), msg.Abandon(7, False),
         ):  # fmt: skip
             pair.leader.on_message(WORKER, message, "worker")
-        assert pair.leader.open == 0
+        assert pair.leader.open_count == 0
         assert (await pair.ask()).status == 201

@@ -12,8 +12,8 @@ import pytest
 from taskd.config.settings import Config, WorkerSection, load
 from taskd.core.tasks.constraints import matches, parse
 from taskd.daemon.worker import runners
-from taskd.daemon.worker.capacity import default_labels, offer, usable_cpus, usable_memory_bytes, usable_pids
-from taskd.daemon.worker.runners import task_user
+from taskd.daemon.worker.capacity import build_offer, default_labels, usable_cpus, usable_memory_bytes, usable_pids
+from taskd.daemon.worker.runners import resolve_task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
 from taskd.util.system.user_directory import UserDirectory
@@ -102,7 +102,7 @@ def test_processes_are_limited_by_the_machine_and_by_the_group(machine):
     assert usable_pids(machine({**files, "sys/fs/cgroup/box/pids.max": "500\n"})) == 500
     assert usable_pids(machine({**files, "sys/fs/cgroup/box/pids.max": "max\n"})) == 4194304
     settings = load(Path("/dev/null"), {}, {"worker.resources": {"pids": 50}}).worker
-    assert offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the operator's word counts"
+    assert build_offer(settings, (), machine(files)).capacity["pids"] == 50_000, "the operator's word counts"
 
 
 def test_an_unknown_distribution_has_no_label(machine):
@@ -112,7 +112,7 @@ def test_an_unknown_distribution_has_no_label(machine):
 def test_detected_capacity_becomes_the_offer(machine):
     root = machine({"proc/self/cgroup": "0::/\n"})
     handler = HandlerInfo("resize", b"{}")
-    found = offer(Config().worker, (handler,), root)
+    found = build_offer(Config().worker, (handler,), root)
     assert found.slots == AFFINITY
     assert found.capacity == {"cpus": AFFINITY * 1000, "memory": FOR_TASKS * 1000, "pids": 32_768_000}
     assert found.types == ("command", "http", "python", "notify")
@@ -128,21 +128,21 @@ def test_settings_override_detected_capacity(machine):
             "worker.labels": {"room": "b12", "host": "other"}, "worker.types": ["http"],
         },
     ).worker  # fmt: skip
-    found = offer(settings, (), machine())
+    found = build_offer(settings, (), machine())
     assert found.slots == 2  # one for each whole cpu
     pids = 32_768_000
     assert found.capacity == {"cpus": 2500, "memory": (2 << 30) * 1000, "pids": pids, "tape": 2000}
     assert (found.labels["room"], found.labels["host"]) == ("b12", "other")
     assert found.types == ("http",)
-    assert offer(WorkerSection(slots=7), (), machine()).slots == 7
+    assert build_offer(WorkerSection(slots=7), (), machine()).slots == 7
 
 
 def test_half_a_processor_is_still_one_slot(machine):
-    assert offer(WorkerSection(cpus=0.5), (), machine()).slots == 1
+    assert build_offer(WorkerSection(cpus=0.5), (), machine()).slots == 1
 
 
 def test_this_machine_has_something_to_offer():
-    found = offer(WorkerSection(), ())
+    found = build_offer(WorkerSection(), ())
     assert found.slots >= 1
     assert 0 < found.capacity["cpus"] <= AFFINITY * 1000
     assert found.capacity["memory"] > 0
@@ -150,15 +150,15 @@ def test_this_machine_has_something_to_offer():
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users run tasks as themselves")
 async def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runners, "USUAL_TASK_USER", "no-such-user")
-    assert await task_user(WorkerSection(), UserDirectory()) == ""
-    monkeypatch.setattr(runners, "USUAL_TASK_USER", "daemon")
-    assert await task_user(WorkerSection(), UserDirectory()) == "daemon"
-    assert await task_user(WorkerSection(task_user="self"), UserDirectory()) == "self"
+    monkeypatch.setattr(runners, "DEFAULT_TASK_USER", "no-such-user")
+    assert await resolve_task_user(WorkerSection(), UserDirectory()) == ""
+    monkeypatch.setattr(runners, "DEFAULT_TASK_USER", "daemon")
+    assert await resolve_task_user(WorkerSection(), UserDirectory()) == "daemon"
+    assert await resolve_task_user(WorkerSection(task_user="self"), UserDirectory()) == "self"
 
 
 def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only the installed service"):
-        runners._supervisor_client(
+        runners._create_supervisor_client(
             WorkerContext(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"), 1 << 30, tmp_path
         )

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from taskd.config.settings import WorkerSection
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import TaskSpec, to_thousandths
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.spec import TaskSpec, to_milli_units
 from taskd.daemon.worker.devices import UUIDS_VARIABLE, Devices, GpuSet
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptKey, Offer, Term
+from taskd.protocol.messages import EMPTY_OFFER, AttemptKey, Offer, Term
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 GPUS = "TASKD_RESOURCE_GPUS"
@@ -16,25 +16,25 @@ def key(number: int) -> AttemptKey:
     return AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
 
 
-def begin(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> Begin:
+def begin(number: int, picked: str = "", gpus: float = 0, kind: str = "command") -> LaunchRequest:
     """An attempt for which the run queue has picked these GPUs."""
     if not gpus:
-        return Begin(key(number), TaskSpec(kind))
-    return Begin(key(number), TaskSpec(kind, resources={"gpus": to_thousandths(gpus)}, env={GPUS: picked}))
+        return LaunchRequest(key(number), TaskSpec(kind))
+    return LaunchRequest(key(number), TaskSpec(kind, resources={"gpus": to_milli_units(gpus)}, env={GPUS: picked}))
 
 
 def cards(uuids: str, withheld: str = "") -> GpuSet:
     """One GPU for each letter of `uuids`. `withheld` has the numbers of some."""
     by_name = {str(number): uuid for number, uuid in enumerate(uuids)}
     return GpuSet(
-        tuple(by_name), to_thousandths(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name
+        tuple(by_name), to_milli_units(len(uuids)), frozenset(withheld), "", ("CUDA_VISIBLE_DEVICES",), by_name
     )
 
 
 def worker(count: int = 0, **settings: object) -> Devices:
     devices = Devices(WorkerSection(**settings))  # type: ignore[arg-type]
     if count:
-        devices.change_gpus(cards("abcd"[:count]))
+        devices.set_gpus(cards("abcd"[:count]))
     return devices
 
 
@@ -44,7 +44,7 @@ def test_no_two_tasks_have_one_gpu_also_after_a_restart_of_the_worker() -> None:
     assert before.assign_to(first) == first, "it comes twice if it waits for files in between"
     after = worker()
     after.hold(first.key, first.spec)
-    after.change_gpus(cards("ab"))
+    after.set_gpus(cards("ab"))
     assert after.assign_to(begin(2, "0", 0.1)).type == MACHINE_ERROR
     after.release(first.key)
     assert after.assign_to(begin(3, "0", 1)).spec.env[GPUS] == "0"
@@ -67,22 +67,22 @@ def test_a_worker_without_gpus_adds_nothing() -> None:
 
 def test_resources_with_names_are_offered_as_devices() -> None:
     devices = worker(2, resources={"fpga": ("a", "b"), "tape": 2.0})
-    assert devices.applied(NOTHING_OFFERED).devices == {"gpus": ("0", "1"), "fpga": ("a", "b")}
-    assert worker(resources={"fpga": ("a",)}).applied(NOTHING_OFFERED).devices == {"fpga": ("a",)}
+    assert devices.apply_to(EMPTY_OFFER).devices == {"gpus": ("0", "1"), "fpga": ("a", "b")}
+    assert worker(resources={"fpga": ("a",)}).apply_to(EMPTY_OFFER).devices == {"fpga": ("a",)}
 
 
 def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
     devices = worker(2)
     devices.assign_to(begin(1, "0", 1))
     second = devices.assign_to(begin(2, "1", 1))
-    devices.change_gpus(cards("bc"))
-    assert devices.gpu_obstacle(second), "if it has not started yet, its number is now that of another card"
+    devices.set_gpus(cards("bc"))
+    assert devices.gpu_start_failure(second), "if it has not started yet, its number is now that of another card"
     assert devices.assign_to(begin(3, "0", 1)).type == MACHINE_ERROR, "picked before the numbers shifted"
     devices.assign_to(begin(3, "1", 1))
-    devices.change_gpus(cards("dabc"))
+    devices.set_gpus(cards("dabc"))
     assert [devices.held[key(number)].names for number in (1, 2, 3)] == [("1",), ("2",), ("3",)]
     restarted = worker()
-    restarted.change_gpus(cards("bc"))
+    restarted.set_gpus(cards("bc"))
     restarted.hold(second.key, second.spec)
     assert restarted.held[second.key].names == ("0",)
 
@@ -90,9 +90,9 @@ def test_a_task_keeps_its_card_when_the_numbers_shift() -> None:
 def test_a_task_never_starts_without_its_gpu() -> None:
     devices = worker(2)
     downloading = devices.assign_to(begin(1, "0", 0.5))
-    assert devices.gpu_obstacle(downloading) is None
-    devices.change_gpus(cards("ab", withheld="0"))
-    assert devices.gpu_obstacle(downloading).type == MACHINE_ERROR
+    assert devices.gpu_start_failure(downloading) is None
+    devices.set_gpus(cards("ab", withheld="0"))
+    assert devices.gpu_start_failure(downloading).type == MACHINE_ERROR
     assert devices.assign_to(begin(2, "0", 0.5)).type == MACHINE_ERROR
     assert worker().assign_to(begin(3, "", 0.5)).type == MACHINE_ERROR
 
@@ -101,11 +101,11 @@ def test_a_withheld_gpu_is_not_offered_and_never_counts_twice() -> None:
     devices = worker(2)
     whole = Offer(4, {"gpus": 2000}, {}, (), devices={"gpus": ("0", "1")})
     devices.assign_to(begin(1, "0", 0.5))
-    devices.change_gpus(cards("ab", withheld="0"))
-    assert devices.applied(whole) == Offer(
-        4, {"gpus": 1500}, {}, (), withheld_gpus=500, draining_gpus=500, devices={"gpus": ("1",)}
+    devices.set_gpus(cards("ab", withheld="0"))
+    assert devices.apply_to(whole) == Offer(
+        4, {"gpus": 1500}, {}, (), excluded_gpus=500, draining_gpus=500, devices={"gpus": ("1",)}
     )
     devices.release(key(1))
-    assert devices.applied(whole).capacity == {"gpus": 1000}
-    devices.change_gpus(cards("ab"))
-    assert devices.applied(whole) == whole
+    assert devices.apply_to(whole).capacity == {"gpus": 1000}
+    devices.set_gpus(cards("ab"))
+    assert devices.apply_to(whole) == whole

@@ -11,7 +11,7 @@ import pytest
 
 from taskd.config.settings import NodeSection
 from taskd.daemon import earlier_state
-from taskd.daemon.state_dir import StateDirectory, identify
+from taskd.daemon.state_dir import StateDirectory, load_or_create_identity
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 from taskd.util.system import paths
@@ -36,15 +36,15 @@ def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Becom
         (tmp_path / "machine-id").write_text(machine_id)
         monkeypatch.setattr(earlier_state, "MACHINE_ID_FILE", tmp_path / "machine-id")
         monkeypatch.setattr(paths, "host_name", lambda: name)
-        monkeypatch.setattr(paths, "places", lambda: paths.Places("", str(base / name), ""))
+        monkeypatch.setattr(paths, "base_directories", lambda: paths.BaseDirectories("", str(base / name), ""))
 
     return set_machine
 
 
 def start(wanted_id: int = 0, roles: tuple[Role, ...] = BOTH, state_dir: str = "") -> int:
     """Returns the node id."""
-    with closing(StateDirectory.opened(NodeSection(state_dir=state_dir), roles)) as state:
-        return identify(state, wanted_id, NOW_UTC).node_id
+    with closing(StateDirectory.from_settings(NodeSection(state_dir=state_dir), roles)) as state:
+        return load_or_create_identity(state, wanted_id, NOW_UTC).node_id
 
 
 def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
@@ -77,12 +77,12 @@ def test_machines_that_share_a_home_directory_start_by_themselves(become: Become
 def test_clones_of_a_machine_can_share_a_home_directory(become: Become) -> None:
     become("lab1", "one")
     start(7)
-    with closing(StateDirectory.opened(NodeSection(), BOTH)):
+    with closing(StateDirectory.from_settings(NodeSection(), BOTH)):
         become("lab2", "one")
         with closing(
-            StateDirectory.opened(NodeSection(), BOTH)
+            StateDirectory.from_settings(NodeSection(), BOTH)
         ) as state:  # The first one runs, so it is another machine.
-            identify(state, 8, NOW_UTC)
+            load_or_create_identity(state, 8, NOW_UTC)
     become("lab3", "one")
     refuse_and_type("mkdir")
     assert start(9) == 9

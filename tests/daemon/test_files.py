@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from taskd.config.settings import Config, NetworkSection
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, TaskSpec
-from taskd.daemon import archive_deletion, file_port, file_process
+from taskd.daemon import archive_deletion, file_port, file_server_monitor
 from taskd.daemon.files import Files
 from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
@@ -61,7 +61,7 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
 async def test_a_submission_learns_which_files_are_missing(files: Files, tmp_path: Path) -> None:
     both = TaskSpec("command", files=FilesSpec((put(tmp_path, b"new", 0), missing := named(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
-        await files.deletion.keep_for([NewTask(b"", both, b"")])
+        await files.deletion.protect_archives([NewTask(b"", both, b"")])
     assert caught.value.details == {"archives": [missing]}
 
 
@@ -74,7 +74,7 @@ def test_an_address_that_the_machine_lacks_names_the_setting() -> None:
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks with files go only to workers that can. To find out starts no process."""
     monkeypatch.setattr(file_port, "PROBE_S", 0.0)
-    monkeypatch.setattr(file_process, "PEER_CHECK_S", 0.01)
+    monkeypatch.setattr(file_server_monitor, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
     peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.process.port)  # It is our own port.
     peers = [peer]
@@ -118,11 +118,11 @@ async def test_files_are_compared_again_with_a_standby_that_has_restarted_betwee
     running = asyncio.create_task(files.process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
         await until(lambda: files.process._comparison is not None and files.process._comparison.cluster.schedulers)
-        assert files.process.copies_problems() == {}
+        assert files.process.replication_problems() == {}
         copy.unlink()
         peers[0] = replace(peers[0], node=replace(node, boot=2))
-        await until(files.process.copies_problems)
-        assert files.process.copies_problems()[2].startswith("standby is missing 1 archive")
+        await until(files.process.replication_problems)
+        assert files.process.replication_problems()[2].startswith("standby is missing 1 archive")
     finally:
         running.cancel()
 
@@ -139,10 +139,10 @@ async def test_the_submissions_of_one_owner_leave_connections_for_others(
             await is_answered.wait()
         return SimpleNamespace(status=404)
 
-    monkeypatch.setattr(archive_deletion, "ask", ask)
-    many = asyncio.gather(*(files.deletion._have_copies({"of bert"}, "bert") for _ in range(100)))
-    await asyncio.create_task(files.deletion._have_copies({"of anna"}, "anna"))
-    assert asked.count("of bert") == archive_deletion.OWNER_COUNTING_MAX
+    monkeypatch.setattr(archive_deletion, "request_file_server", ask)
+    many = asyncio.gather(*(files.deletion._replicate({"of bert"}, "bert") for _ in range(100)))
+    await asyncio.create_task(files.deletion._replicate({"of anna"}, "anna"))
+    assert asked.count("of bert") == archive_deletion.OWNER_REPLICATING_MAX
     is_answered.set()
     await many
 
@@ -152,7 +152,7 @@ async def test_a_worker_deletes_archives_that_no_task_has_used_for_long(
 ) -> None:
     monkeypatch.setattr(archive_deletion, "PURGE_S", 0.001)
     new, old = put(tmp_path, b"new", 0), put(tmp_path, b"old", MONTH_S)
-    pruning = asyncio.create_task(files.deletion.keep_pruning_cache())
+    pruning = asyncio.create_task(files.deletion.prune_cache_periodically())
     await until(lambda: not (tmp_path / "files" / old).exists())
     pruning.cancel()
     await asyncio.gather(pruning, return_exceptions=True)

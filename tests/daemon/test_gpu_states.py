@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import WorkerSection
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.constraints import matches, parse
-from taskd.core.tasks.spec import TaskSpec, to_thousandths
+from taskd.core.tasks.spec import TaskSpec, to_milli_units
 from taskd.daemon.worker.devices import Devices
-from taskd.daemon.worker.gpu_inventory import GpuInventory, named_gpus
+from taskd.daemon.worker.gpu_inventory import GpuInventory, configured_gpus
 from taskd.protocol.messages import AttemptKey, Term
 from taskd.worker.supervisor.gpus import nvidia_smi
 from taskd.worker.supervisor.gpus.check import check_gpus
@@ -56,14 +56,14 @@ class GpuMachine:
 
     def check(self) -> tuple[list[str], str]:
         """The GPUs that are offered, and the problems with their advice."""
-        named = named_gpus(self.inventory.setting)
-        hardware = find_hardware(self.root, are_gpus_named=named is not None)
+        named = configured_gpus(self.inventory.setting)
+        hardware = find_hardware(self.root, are_gpus_configured=named is not None)
         smi = nvidia_smi.NvidiaSmi(self.environment, 60.0, is_wsl=hardware.platform == "wsl")
         self.inventory.update(check_gpus(self.root, hardware, smi, named, "anna"))
         gpus = self.inventory.gpu_set()
         problems = "; ".join(f"{problem.text}: {problem.advice}" for problem in self.inventory.problems())
         assert problems.isprintable()
-        return [name for name in gpus.names if name not in gpus.withheld], problems
+        return [name for name in gpus.names if name not in gpus.excluded], problems
 
     def assert_offers(self, names: list[str], *words: str) -> None:
         """`words` are parts of the problems. Without words, there is no problem."""
@@ -131,7 +131,7 @@ def test_a_program_that_tells_nothing_withholds_nothing(machine, script):
 def test_gpus_wait_for_their_first_check_but_not_for_ever(machine):
     assert "CUDA_VISIBLE_DEVICES" in machine.inventory.gpu_set().variables
     machine.inventory.update(GpusChecked("nvidia", ("0",), is_checked=False))
-    assert machine.inventory.gpu_set().withheld == {"0"}
+    assert machine.inventory.gpu_set().excluded == {"0"}
     machine.inventory.update(GpusChecked("nvidia", ("0",), is_checked=False, error="it does not answer"))
     assert machine.inventory.usable == ["0"]
 
@@ -243,11 +243,11 @@ def test_amd_needs_its_files_and_no_nvidia_smi(machine):
 
 def test_a_task_keeps_its_amd_card_when_another_card_vanishes_and_returns(machine):
     def can_start_on(name: str, number: int) -> bool:
-        devices.change_gpus(machine.inventory.gpu_set())
+        devices.set_gpus(machine.inventory.gpu_set())
         key = AttemptKey(number.to_bytes(16), 1, Term(1, 2, 3), 4)
-        spec = TaskSpec("command", resources={"gpus": to_thousandths(1)}, env={"TASKD_RESOURCE_GPUS": name})
-        assigned = devices.assign_to(Begin(key, spec))
-        return isinstance(assigned, Begin) and assigned.spec.env["ROCR_VISIBLE_DEVICES"] == name
+        spec = TaskSpec("command", resources={"gpus": to_milli_units(1)}, env={"TASKD_RESOURCE_GPUS": name})
+        assigned = devices.assign_to(LaunchRequest(key, spec))
+        return isinstance(assigned, LaunchRequest) and assigned.spec.env["ROCR_VISIBLE_DEVICES"] == name
 
     devices = Devices(WorkerSection())
     for node, size_bytes in {1: 16 << 30, 2: 1 << 29, 3: 16 << 30, 4: 16 << 30}.items():
@@ -283,7 +283,7 @@ def test_a_display_gpu_that_the_settings_count_can_vanish_too(machine):
 
 def test_a_group_is_required_only_if_it_gives_access(machine):
     machine.add_amd_gpu(1, 16 << 30)
-    hardware = find_hardware(machine.root, are_gpus_named=False)
+    hardware = find_hardware(machine.root, are_gpus_configured=False)
     for mode, is_required in {0o666: False, 0o600: False, 0o660: True, 0o664: True}.items():
         for path in hardware.files:
             path.chmod(mode)

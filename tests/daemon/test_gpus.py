@@ -13,11 +13,11 @@ import pytest
 from taskd.config.settings import WorkerSection
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpus import GpuMonitor
-from taskd.protocol.messages import NOTHING_OFFERED, GpuUsage
+from taskd.protocol.messages import EMPTY_OFFER, GpuUsage
 from taskd.version import VERSION
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor import messages as msg
-from taskd.worker.supervisor.gpus.outside_use import OutsideUse, sees_all_processes
+from taskd.worker.supervisor.gpus.external_use import ExternalUseFilter, is_in_host_pid_namespace
 from taskd.worker.supervisor.main import SupervisorSettings
 from tests.support.nvidia_smi import RTX, NvidiaSmi
 
@@ -69,7 +69,7 @@ async def test_only_large_living_programs_outside_taskd_hold_a_gpu(
             GpuUsage("1", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=True),
         )
         assert (devices.unoffered_amount, monitor.inventory.problems()) == (1000, [])
-        assert devices.applied(NOTHING_OFFERED).withheld_because == f"in use outside taskd by {name}"
+        assert devices.apply_to(EMPTY_OFFER).excluded_reason == f"in use outside taskd by {name}"
     for script in (
         "exec yes",
         "seq -f %g,GPU-1,1,1,1,T4 7000",
@@ -88,7 +88,7 @@ async def test_even_a_small_program_holds_a_gpu_in_exclusive_mode(supervisor: Su
     smi.gpus(RTX, RTX, compute_mode="Exclusive_Process")
     smi.processes((0, os.getpid(), 74, "python"), (1, os.getpid(), 30, "nvidia-cuda-mps-server"))
     await monitor.refresh()
-    assert monitor.inventory.gpu_set().withheld == {"0"}
+    assert monitor.inventory.gpu_set().excluded == {"0"}
 
 
 async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
@@ -97,15 +97,15 @@ async def test_a_dead_process_counts_only_if_it_keeps_its_memory(supervisor: Sup
     await monitor.refresh()
     assert devices.unoffered_amount == 0
     await monitor.refresh()
-    assert devices.unoffered_amount == (1000 if sees_all_processes() else 0)
+    assert devices.unoffered_amount == (1000 if is_in_host_pid_namespace() else 0)
 
 
 def test_a_process_that_survives_its_task_keeps_the_gpu() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         gpu = msg.FoundGpu("0", "GPU-0", "T4", 15360, 9000, 0, False, (msg.GpuProcess(child.pid, "python", 9000),))
         report = msg.GpusChecked("nvidia", ("0",), listing=msg.GpuListing((gpu,)))
-        assert OutsideUse(list).filtered(report).listing.gpus[0].processes == ()
-        assert OutsideUse(lambda: [child.pid]).filtered(report) == report
+        assert ExternalUseFilter(list).filter_report(report).listing.gpus[0].processes == ()
+        assert ExternalUseFilter(lambda: [child.pid]).filter_report(report) == report
 
 
 async def test_a_hanging_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:

@@ -13,7 +13,12 @@ from taskd.daemon.status.metrics import NodeCollector
 
 ROOT = Path(__file__).parents[2]
 GRAFANA = ROOT / "examples" / "grafana"
-SUFFIXES = {"counter": ["_total"], "histogram": ["_bucket", "_sum", "_count"], "info": ["_info"], "gauge": [""]}
+SUFFIXES = {
+    "counter": ["_total"],
+    "histogram": ["_bucket", "_sum", "_count"],
+    "info": ["_info"],
+    "gauge": [""],
+}
 OF_PROMETHEUS = {"job", "instance", "le"}
 
 _NAME = re.compile(r"\btaskd_\w+")

@@ -13,7 +13,7 @@ from taskd.api.server.https import CERTIFICATE_NAME
 from taskd.api.server.rate_limits import UserLimits
 from taskd.config.settings import load
 from taskd.daemon import https as https_module
-from taskd.daemon.https import Https
+from taskd.daemon.https import HttpsServer
 from tests.support.fake_service import FakeService
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
@@ -35,7 +35,7 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
     address = f"127.0.0.1:{other.getsockname()[1]}"
     (tmp_path / "taskd.toml").write_text(f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["{address}"]\n')
     config = load(tmp_path / "taskd.toml", {}, {})
-    https = Https(FakeService().api, config, UserLimits(config.api.requests_per_s_max))
+    https = HttpsServer(FakeService().api, config, UserLimits(config.api.requests_per_s_max))
     assert not await https.open()
     assert "until the port is free" in await lines.get()
 
@@ -44,7 +44,7 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
     certificate.write_bytes(good[:100])  # Half written.
     really = https.open
     monkeypatch.setattr(https, "open", lambda: (tries.put_nowait(None), really())[1])
-    waiting = asyncio.create_task(https.keep_trying())
+    waiting = asyncio.create_task(https.retry_until_open())
     other.close()
     async with asyncio.timeout(WAIT_S):
         for _ in range(3):

@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from taskd.api.bodies import LINES
+from taskd.api.bodies import NDJSON
 from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Condition, FilesSpec, Outcome, Report, TaskSpec
 from taskd.daemon.worker import inputs as inputs_module
-from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.inputs import InputFetcher
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
-from taskd.worker.runner.base import ended
+from taskd.worker.runner.base import attempt_ended
 from taskd.worker.runner.secrets import Secrets
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Audience, new_key, until
@@ -38,7 +38,7 @@ class Stage(Audience):
         self.directory = directory / "inputs"
         self.archives: Any = SimpleNamespace(open=self.open_archive, is_cache=False, stored_bytes=len)
         files: Any = SimpleNamespace(access=self.archives)
-        self.inputs = Inputs(
+        self.inputs = InputFetcher(
             self.directory,
             self.on_progress,
             self.archives,
@@ -48,7 +48,7 @@ class Stage(Audience):
             supervisor=self.archives,
         )
         self.has_files = asyncio.Event()
-        self.begun: list[Begin] = []
+        self.begun: list[LaunchRequest] = []
         self.inputs.connect(self.answer)
         self.asked: list[tuple[str, str]] = []
         self.has_leader = True
@@ -74,8 +74,8 @@ class Stage(Audience):
         if task_id == id_text(BROKEN):
             return error_response(TaskdError("something went wrong"))
         if task_id == id_text(ONE):
-            return ApiResponse(content_type=LINES, body=b"one\n")
-        return ApiResponse(content_type=LINES, stream=self._lines(is_slow=task_id == id_text(SLOW)))
+            return ApiResponse(content_type=NDJSON, body=b"one\n")
+        return ApiResponse(content_type=NDJSON, stream=self._lines(is_slow=task_id == id_text(SLOW)))
 
     async def _lines(self, is_slow: bool) -> AsyncIterator[bytes]:
         yield b"two.1\n"
@@ -83,21 +83,21 @@ class Stage(Audience):
             await asyncio.Event().wait()
         yield b"two.2\n"
 
-    def start(self, *upstream: bytes, owner: str = "ann") -> Begin:
+    def start(self, *upstream: bytes, owner: str = "ann") -> LaunchRequest:
         after = tuple(Condition(task_id) for task_id in upstream)
-        begin = Begin(new_key(), TaskSpec("command", owner=owner, after=after, env={"A": "b"}))
+        begin = LaunchRequest(new_key(), TaskSpec("command", owner=owner, after=after, env={"A": "b"}))
         self.inputs.start([begin])
         return begin
 
-    async def file_of(self, begin: Begin) -> Path:
+    async def file_of(self, begin: LaunchRequest) -> Path:
         """Where an attempt finds its inputs, when it has begun."""
         await until(lambda: any(it.key == begin.key for it in self.begun))
         (spec,) = (it.spec for it in self.begun if it.key == begin.key)
         assert (spec.after, spec.env["A"]) == ((), "b")
         return Path(spec.env["TASKD_INPUTS"])
 
-    def end(self, *begins: Begin) -> None:
-        self.on_progress([], [ended(begin.key, Outcome.OK, Report()) for begin in begins])
+    def end(self, *begins: LaunchRequest) -> None:
+        self.on_progress([], [attempt_ended(begin.key, Outcome.OK, Report()) for begin in begins])
 
 
 @pytest.fixture
@@ -170,7 +170,7 @@ async def test_an_attempt_is_returned_while_there_is_no_leader(stage: Stage) -> 
 
 
 async def test_a_refused_secret_is_reported_as_a_failed_start(stage: Stage) -> None:
-    refused = Begin(new_key(), TaskSpec("command", secrets={"KEY": "key"}))
+    refused = LaunchRequest(new_key(), TaskSpec("command", secrets={"KEY": "key"}))
     stage.inputs.start([refused])
     end = await stage.end_of(refused.key)
     assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "SecretRefused")
@@ -179,7 +179,7 @@ async def test_a_refused_secret_is_reported_as_a_failed_start(stage: Stage) -> N
 
 async def test_a_command_starts_when_its_files_have_arrived(stage: Stage) -> None:
     begins = [
-        Begin(new_key(), TaskSpec("command", shell="ls", cwd="a", files=FilesSpec((name,), ("out*",))))
+        LaunchRequest(new_key(), TaskSpec("command", shell="ls", cwd="a", files=FilesSpec((name,), ("out*",))))
         for name in (SENT, LOST)
     ]
     stage.inputs.start(begins)

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.daemon.logs import VALUE_CHARS_MAX, escape, log, set_level, set_up
+from taskd.daemon.logs import VALUE_CHARS_MAX, escape, log, set_level, set_up_logging
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,7 @@ def logging_as_before() -> Iterator[None]:
 def lines(format: str, level: str = "info") -> io.StringIO:
     """Set up logging into memory."""
     stream = io.StringIO()
-    set_up(level, format, {}, stream)
+    set_up_logging(level, format, {}, stream)
     return stream
 
 
@@ -168,7 +168,7 @@ def test_a_journal_reads_the_level_and_needs_no_time(tmp_path, format, expected)
     path = tmp_path / "journal"
     with path.open("w") as stream:
         found = os.fstat(stream.fileno())
-        set_up("info", format, {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"}, stream)
+        set_up_logging("info", format, {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"}, stream)
         log("warning", "worker lost", worker="a")
         try:
             raise ValueError("x")
@@ -182,17 +182,17 @@ def test_a_stream_that_is_not_the_journals_gets_the_time(tmp_path: Path):
     # As in a shell started from a service: the variable is inherited, stderr is another one.
     path = tmp_path / "log"
     with path.open("w") as stream:
-        set_up("info", "auto", {"JOURNAL_STREAM": "1:2", "INVOCATION_ID": "x"}, stream)
+        set_up_logging("info", "auto", {"JOURNAL_STREAM": "1:2", "INVOCATION_ID": "x"}, stream)
         log("info", "started")
     assert path.read_text().startswith("20")
 
 
 def test_a_log_that_cannot_be_written_stops_nothing(capsys):
     with open("/dev/full", "w") as stream:
-        set_up("info", "text", {}, stream)
+        set_up_logging("info", "text", {}, stream)
         log("info", "started")
         stream_errors = capsys.readouterr().err
-        set_up("info", "text", {}, io.StringIO())
+        set_up_logging("info", "text", {}, io.StringIO())
         try:
             stream.flush()
         except OSError:
@@ -203,7 +203,7 @@ def test_a_log_that_cannot_be_written_stops_nothing(capsys):
 def test_lines_are_dropped_and_counted_while_nothing_reads_the_log():
     reading, writing = os.pipe()
     with open(reading, "rb", buffering=0) as reader, open(writing, "w") as stream:
-        set_up("info", "json", {}, stream)
+        set_up_logging("info", "json", {}, stream)
         for number in range(10_000):
             log("info", "refused", number=number)
         kept = reader.read(1 << 20).splitlines()

@@ -12,9 +12,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from taskd.cli.commands.doctor_machine import FAIL, _state
+from taskd.cli.commands.doctor_machine import FAIL, _check_state_dir
 from taskd.config.settings import Config, NodeSection
-from taskd.daemon.state_dir import StateDirectory, identify
+from taskd.daemon.state_dir import StateDirectory, load_or_create_identity
 from taskd.protocol.messages import Role
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
@@ -64,7 +64,7 @@ def test_one_old_file_is_enough(tmp_path: Path, make: Callable[[Path], None], ro
     with pytest.raises(ObsoleteFormat):
         StateDirectory(state, [role])
     assert tree(state) == before
-    assert FAIL in _state(Config(node=NodeSection(state_dir=str(state))))
+    assert FAIL in _check_state_dir(Config(node=NodeSection(state_dir=str(state))))
 
 
 def test_a_daemon_exits_for_good_with_a_command_that_helps(tmp_path: Path) -> None:
@@ -89,6 +89,6 @@ async def test_other_files_and_the_state_of_this_version_are_accepted(tmp_path: 
         write(tmp_path / name, b"put here before the first start")
     for _ in range(2):
         with contextlib.closing(StateDirectory(tmp_path, ["scheduler", "worker"])) as state:
-            identify(state, 0, NOW_UTC)
+            load_or_create_identity(state, 0, NOW_UTC)
             schema.prepare(tmp_path / "scheduler/taskd.db")
             Journal.open(tmp_path / "worker/journal").close()

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.config.settings import Config
-from taskd.core.tasks.checkpoints import CopyId, record_copies, resume_state, state_for_retry
+from taskd.core.tasks.checkpoints import SnapshotId, record_snapshots, resume_state, state_for_retry
 from taskd.core.tasks.spec import (
     Attempt,
     FilesSpec,
@@ -22,10 +22,10 @@ from taskd.core.tasks.spec import (
     TaskState,
     encode,
 )
-from taskd.daemon import old_copies
-from taskd.files.upload import COPY_HEADER
+from taskd.daemon import snapshot_pruning
+from taskd.files.upload import SNAPSHOT_HEADER
 from taskd.fileserver.blob_store import EXPIRED_UTC, NAME, SPARE_UTC, ArchiveStore
-from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
+from taskd.protocol.messages import AttemptOrigin, DirectorySnapshot, SnapshotStatus, TaskRow, Term
 from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.store.sqlite.store import SQLiteStore
@@ -40,7 +40,7 @@ class StoringScheduler:
     def __init__(self, home: Path, node_id: int) -> None:
         self.node = Node(home, node_id, "scheduler")
         self.store = SQLiteStore(home / f"{node_id}.db")
-        self._old_copies = old_copies.OldCopies(asyncio.Lock())
+        self._old_copies = snapshot_pruning.SnapshotPruner(asyncio.Lock())
 
     async def learn(self, *trainings: Training) -> None:
         for row in (training.row() for training in trainings):
@@ -75,8 +75,8 @@ class Training:
             for archive in filter(None, (pack, content)):
                 self._put(archive, self._copies)
             packs = (named(pack),) if pack else ()
-            copy = CheckpointCopy(self._copies, named(content), packs, named(b""), 1, 1.0, 1000.0, is_final=False)
-            record_copies(self.attempt, CopyStatus(AttemptOrigin("directory", "", ""), copy))
+            copy = DirectorySnapshot(self._copies, named(content), packs, named(b""), 1, 1.0, 1000.0, is_final=False)
+            record_snapshots(self.attempt, SnapshotStatus(AttemptOrigin("directory", "", ""), copy))
 
     def succeed(self, content: bytes) -> None:
         self._put(content, 0)
@@ -90,10 +90,12 @@ class Training:
 
     def _put(self, content: bytes, number: int) -> None:
         task_id = self.row().id
-        copy = CopyId(
+        copy = SnapshotId(
             resume_state(task_id, self._spec, Record([])).chain.hex(), self.attempt.key(task_id).fence, number
         )
-        assert self._leader.ask("PUT", named(content), content, at=None, **TASK, **{COPY_HEADER: copy.text})[0] == 200
+        assert (
+            self._leader.ask("PUT", named(content), content, at=None, **TASK, **{SNAPSHOT_HEADER: copy.text})[0] == 200
+        )
 
     def row(self) -> TaskRow:
         row = task_row(self._number, self.state, finished_s=float(self.state.is_final), spec=encode(self._spec))
@@ -106,7 +108,7 @@ Pair = tuple[StoringScheduler, StoringScheduler]
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     """A leader and its standby, for which five minutes pass between two rounds."""
-    monkeypatch.setattr(old_copies, "UNUSED_S", 0.0)
+    monkeypatch.setattr(snapshot_pruning, "UNUSED_S", 0.0)
     both = StoringScheduler(tmp_path, 1), StoringScheduler(tmp_path, 2)
     for each in both:
         each.node.tell(both[0].node, both[0].node, both[1].node)
@@ -136,7 +138,7 @@ async def test_a_copy_stays_for_five_minutes_after_each_use(pair: Pair, monkeypa
     training.save(b"a", b"b", b"c", b"d")
     await leader.learn(training)
     with monkeypatch.context() as at_once:
-        at_once.setattr(old_copies, "UNUSED_S", 300.0)
+        at_once.setattr(snapshot_pruning, "UNUSED_S", 300.0)
         assert await leader.prune() == b"abcd"
     Training(2, leader).save(b"a")
     assert await leader.prune(rounds=1) == b"acd"

@@ -10,10 +10,10 @@ from typing import Any, cast
 import pytest
 
 from taskd.api.service import ApiResponse
-from taskd.daemon.relay.outputs import read_answer
+from taskd.daemon.relay.outputs import read_output_response
 from taskd.errors import Unavailable
 from taskd.protocol.messages import CHUNK_BYTES_MAX
-from taskd.util.ipc.frames import FRAME_BYTES_MAX, framed
+from taskd.util.ipc.frames import FRAME_BYTES_MAX, encode_frame
 
 
 class EndlessWorker:
@@ -31,8 +31,8 @@ class EndlessWorker:
 
 
 async def test_an_endless_answer_is_read_only_as_fast_as_it_is_passed_on() -> None:
-    worker = EndlessWorker(framed(bytes(8) + b"x" * 1000))
-    async with aclosing(cast(Any, read_answer(ApiResponse(stream=worker.parts())))) as chunks:
+    worker = EndlessWorker(encode_frame(bytes(8) + b"x" * 1000))
+    async with aclosing(cast(Any, read_output_response(ApiResponse(stream=worker.parts())))) as chunks:
         assert await anext(chunks) == (0, b"x" * 1000)
     assert worker.sent_bytes == len(worker.part)
 
@@ -40,14 +40,14 @@ async def test_an_endless_answer_is_read_only_as_fast_as_it_is_passed_on() -> No
 async def test_an_endless_chunk_is_refused() -> None:
     worker = EndlessWorker(b"\xff" * CHUNK_BYTES_MAX)
     with pytest.raises(Unavailable, match="cannot be read"):
-        await anext(read_answer(ApiResponse(stream=worker.parts())))
+        await anext(read_output_response(ApiResponse(stream=worker.parts())))
 
 
 async def test_other_requests_are_served_between_many_empty_chunks() -> None:
     count = 0
     counts_at_turns: list[int] = []
     asyncio.get_running_loop().call_soon(lambda: counts_at_turns.append(count))
-    async for _ in read_answer(ApiResponse(body=framed(b"") * 10_000)):
+    async for _ in read_output_response(ApiResponse(body=encode_frame(b"") * 10_000)):
         count += 1
     assert counts_at_turns
     assert counts_at_turns[0] < 3000

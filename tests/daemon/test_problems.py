@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from taskd.daemon.status.cluster_problems import Found
+from taskd.daemon.status.cluster_problems import NodeProblem
 from taskd.daemon.status.problems import ProblemList
 from taskd.errors import ProtocolError
 from taskd.protocol.frames import FrameReader, encode
@@ -16,9 +16,9 @@ from taskd.protocol.messages import NODE_PROBLEMS_MAX, Pong
 from taskd.util.formats.problem import PROBLEM_CHARS_MAX, Problem
 
 
-def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[Found] = ()) -> ProblemList:
+def list_of(reported: dict[int, list[Problem]], found_by_leader: Iterable[NodeProblem] = ()) -> ProblemList:
     """The list of a leader with the id 1."""
-    shell: Any = SimpleNamespace(leads=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
+    shell: Any = SimpleNamespace(is_leader=True, utc=lambda: 5.0, node=SimpleNamespace(info=SimpleNamespace(node_id=1)))
     cluster_problems: Any = SimpleNamespace(find=lambda: found_by_leader)
     peers: Any = [
         SimpleNamespace(node=SimpleNamespace(node_id=node_id), problems=problems)

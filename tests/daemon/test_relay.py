@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from taskd.api.bodies import LINES, error_body
+from taskd.api.bodies import NDJSON, error_body
 from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.daemon.relay import relay as relay_module
-from taskd.daemon.relay.calls import BrokenOff, PeerLost
+from taskd.daemon.relay.calls import PeerLost, ResponseAborted
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoLeader, NotFound, Stopping, Unavailable
@@ -94,7 +94,7 @@ def stream(*parts: bytes | Exception | Callable[[], None], lines: bool = True) -
             else:
                 part()
 
-    return ApiResponse(content_type=LINES if lines else "text/plain", stream=source())
+    return ApiResponse(content_type=NDJSON if lines else "text/plain", stream=source())
 
 
 async def read(response: ApiResponse) -> bytes:
@@ -111,20 +111,22 @@ def line(letter: str) -> bytes:
 
 async def test_the_leader_answers(cluster: Cluster) -> None:
     cluster.answers[ONE] = [DONE]
-    assert await cluster.relay.ask(SUBMIT) is DONE
+    assert await cluster.relay.forward(SUBMIT) is DONE
     assert cluster.asked == [(ONE, SUBMIT)]
 
 
 async def test_a_node_that_has_become_leader_answers_itself(cluster: Cluster) -> None:
     cluster.shell.follow(OWN)
     cluster.answers[OWN] = [DONE]
-    assert await cluster.relay.ask(SUBMIT) is DONE
+    assert await cluster.relay.forward(SUBMIT) is DONE
 
 
-@pytest.mark.parametrize("trouble", [PeerLost(), NOT_LEADING, BrokenOff()], ids=["lost", "not leading", "broken off"])
+@pytest.mark.parametrize(
+    "trouble", [PeerLost(), NOT_LEADING, ResponseAborted()], ids=["lost", "not leading", "broken off"]
+)
 async def test_the_next_leader_gets_the_very_same_request(cluster: Cluster, trouble: Answer) -> None:
     cluster.answers = {ONE: [trouble], TWO: [DONE]}
-    asking = asyncio.ensure_future(cluster.relay.ask(SUBMIT))
+    asking = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
     await cluster.was_asked.wait()
     cluster.shell.follow(None)
     await asyncio.sleep(0)
@@ -136,15 +138,15 @@ async def test_the_next_leader_gets_the_very_same_request(cluster: Cluster, trou
 
 async def test_a_repeated_request_waits_only_for_the_time_that_is_left(cluster: Cluster) -> None:
     cluster.answers[ONE] = [PeerLost(), DONE]
-    await cluster.relay.ask(ApiRequest("GET", "/v1/tasks/last/result", {"wait": "30"}, CALLER))
+    await cluster.relay.forward(ApiRequest("GET", "/v1/tasks/last/result", {"wait": "30"}, CALLER))
     first_s, second_s = (float(request.query["wait"]) for _, request in cluster.asked)
     assert 0 < second_s < first_s == 30
 
 
 async def test_a_leader_that_leads_again_is_asked_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "PAUSE_FIRST_S", 0.001)
+    monkeypatch.setattr(relay_module, "BACKOFF_INITIAL_S", 0.001)
     cluster.answers[ONE] = [NOT_LEADING, PeerLost(), NOT_LEADING, DONE]
-    assert await cluster.relay.ask(SUBMIT) is DONE
+    assert await cluster.relay.forward(SUBMIT) is DONE
     assert cluster.order == [ONE] * 4
 
 
@@ -152,9 +154,9 @@ async def test_a_broken_answer_is_not_requested_twice_from_one_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
-    cluster.answers[ONE] = [BrokenOff()]
+    cluster.answers[ONE] = [ResponseAborted()]
     with pytest.raises(NoLeader):
-        await cluster.relay.ask(SUBMIT)
+        await cluster.relay.forward(SUBMIT)
     assert cluster.order == [ONE]
 
 
@@ -166,7 +168,7 @@ async def test_retries_time_out(cluster: Cluster, answer: Answer | None, monkeyp
     else:
         cluster.answers[ONE] = [answer]
     with pytest.raises(NoLeader):
-        await cluster.relay.ask(SUBMIT)
+        await cluster.relay.forward(SUBMIT)
     assert not cluster.shell.subscriptions._leader_waiters
 
 
@@ -174,12 +176,12 @@ async def test_retries_time_out(cluster: Cluster, answer: Answer | None, monkeyp
 async def test_other_errors_are_returned_without_a_retry(cluster: Cluster, error: Exception) -> None:
     response = error_response(error)  # type: ignore[arg-type]
     cluster.answers[ONE] = [response]
-    assert await cluster.relay.ask(SUBMIT) is response
+    assert await cluster.relay.forward(SUBMIT) is response
 
 
 async def test_a_node_that_stops_waits_for_no_leader(cluster: Cluster) -> None:
     cluster.shell.follow(None)
-    asking = asyncio.ensure_future(cluster.relay.ask(SUBMIT))
+    asking = asyncio.ensure_future(cluster.relay.forward(SUBMIT))
     await asyncio.sleep(0)
     cluster.shell.exited.set_result((0, "stopped"))
     cluster.shell.subscriptions.close()
@@ -192,7 +194,7 @@ async def test_a_node_that_stops_waits_for_no_leader(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(
     "end",
-    [PeerLost(), BrokenOff(), error_body(Stopping()) + b"\n"],
+    [PeerLost(), ResponseAborted(), error_body(Stopping()) + b"\n"],
     ids=["lost", "broken off", "stopping"],
 )
 async def test_results_go_on_with_the_next_leader_each_once(cluster: Cluster, end: bytes | Exception) -> None:
@@ -203,7 +205,7 @@ async def test_results_go_on_with_the_next_leader_each_once(cluster: Cluster, en
     half_line = line("c")[:20] if isinstance(end, Exception) else b""
     cluster.answers[ONE] = [stream(line("a") + line("b"), half_line, change, end)]
     cluster.answers[TWO] = [stream(line("b") + line("a"), line("c"), line("d"))]
-    response = await cluster.relay.ask(WAIT)
+    response = await cluster.relay.forward(WAIT)
     assert await read(response) == line("a") + line("b") + line("c") + line("d")
     assert cluster.order[-1] == TWO
 
@@ -213,7 +215,7 @@ async def test_the_accepted_line_of_a_submission_is_sent_once(cluster: Cluster) 
     request = ApiRequest("POST", "/v1/tasks", {"stream": "1", "wait": "30"}, CALLER, b"{}", first_id=b"f" * 16)
     cluster.answers[ONE] = [stream(accepted, PeerLost())]
     cluster.answers[TWO] = [stream(accepted + line("a"))]
-    response = await cluster.relay.ask(request)
+    response = await cluster.relay.forward(request)
     cluster.shell.follow(TWO)
     assert await read(response) == accepted + line("a")
     _, again = cluster.asked[-1]
@@ -224,7 +226,7 @@ async def test_the_accepted_line_of_a_submission_is_sent_once(cluster: Cluster) 
 async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) -> None:
     cluster.answers[ONE] = [stream(line("a"), PeerLost())]
     cluster.answers[TWO] = [error_response(NotFound("there is no such task"))]
-    response = await cluster.relay.ask(WAIT)
+    response = await cluster.relay.forward(WAIT)
     cluster.shell.follow(TWO)
     assert await read(response) == line("a") + error_body(NotFound("there is no such task")) + b"\n"
 
@@ -232,7 +234,7 @@ async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) ->
 async def test_other_errors_at_the_end_of_a_stream_are_passed_on(cluster: Cluster) -> None:
     last = error_body(NotFound("the task no longer exists")) + b"\n"
     cluster.answers[ONE] = [stream(line("a"), last)]
-    assert await read(await cluster.relay.ask(WAIT)) == line("a") + last
+    assert await read(await cluster.relay.forward(WAIT)) == line("a") + last
 
 
 # -- Other streams -----------------------------------------------------------------------------------------------------
@@ -240,14 +242,14 @@ async def test_other_errors_at_the_end_of_a_stream_are_passed_on(cluster: Cluste
 
 async def test_a_stream_that_breaks_before_its_first_part_is_asked_for_again(cluster: Cluster) -> None:
     cluster.answers = {ONE: [stream(PeerLost(), lines=False)], TWO: [stream(b"out", lines=False)]}
-    response = await cluster.relay.ask(FOLLOW)
+    response = await cluster.relay.forward(FOLLOW)
     cluster.shell.follow(TWO)
     assert await read(response) == b"out"
 
 
 async def test_a_stream_that_breaks_later_is_seen_to_break(cluster: Cluster) -> None:
     cluster.answers[ONE] = [stream(b"some", PeerLost("gone"), lines=False)]
-    response = await cluster.relay.ask(FOLLOW)
+    response = await cluster.relay.forward(FOLLOW)
     cluster.shell.follow(TWO)
     assert response.stream is not None
     assert await anext(response.stream) == b"some"
@@ -266,7 +268,7 @@ async def test_a_stream_that_is_left_is_let_go(cluster: Cluster) -> None:
             closed.append(True)
 
     cluster.answers[ONE] = [ApiResponse(stream=source())]
-    response = await cluster.relay.ask(FOLLOW)
+    response = await cluster.relay.forward(FOLLOW)
     assert response.stream is not None
     await anext(response.stream)
     await response.stream.aclose()  # type: ignore[attr-defined]
@@ -290,7 +292,7 @@ async def test_events_go_on_with_those_of_the_next_leader(
     broken = () if is_orderly else (PeerLost(),)
     cluster.answers[ONE] = [stream(b"one;", change, *broken, lines=False)]
     cluster.answers[TWO] = [stream(b"two;", lines=False)]
-    response = await cluster.relay.ask(ApiRequest("GET", "/v1/events", query, CALLER))
+    response = await cluster.relay.forward(ApiRequest("GET", "/v1/events", query, CALLER))
     assert response.stream is not None
     parts = [await anext(response.stream) for _ in range(3 if is_told else 2)]
     assert (parts[0], parts[-1]) == (b"one;", b"two;")
@@ -318,14 +320,14 @@ async def test_events_outlive_one_change_of_leaders_after_the_other(
         stream(b"two;", patience_passes_and_nobody_leads, PeerLost(), lines=False),
         stream(b"three;", lines=False),
     ]
-    response = await cluster.relay.ask(ApiRequest("GET", "/v1/events", {"kind": "task"}, CALLER))
+    response = await cluster.relay.forward(ApiRequest("GET", "/v1/events", {"kind": "task"}, CALLER))
     assert response.stream is not None
     assert [await anext(response.stream) for _ in range(3)] == [b"one;", b"two;", b"three;"]
     await response.stream.aclose()  # type: ignore[attr-defined]
 
 
 async def test_a_reader_of_events_who_is_too_slow_is_let_go(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "END_WAIT_S", 0.001)
+    monkeypatch.setattr(relay_module, "STREAM_END_WAIT_S", 0.001)
     cluster.answers[ONE] = [stream(b"one;", lines=False)]
-    assert await read(await cluster.relay.ask(EVENTS)) == b"one;"
+    assert await read(await cluster.relay.forward(EVENTS)) == b"one;"
     assert cluster.order == [ONE]

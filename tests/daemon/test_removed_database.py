@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from taskd.daemon import removed_database
-from taskd.daemon.removed_database import RemovalCheck
+from taskd.daemon.removed_database import DatabaseRemovalCheck
 
 
 async def test_a_standby_waits_until_the_leader_has_merged_its_commits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,9 +25,9 @@ async def test_a_standby_waits_until_the_leader_has_merged_its_commits(monkeypat
 
     ended_at = asyncio.Queue[int]()
     store: Any = SimpleNamespace(path="taskd.db", is_removed=is_removed)
-    shell: Any = SimpleNamespace(node=SimpleNamespace(scheduler=scheduler), leads=False, leader=7)
+    shell: Any = SimpleNamespace(node=SimpleNamespace(scheduler=scheduler), is_leader=False, leader=7)
     shell.store_lost = lambda reason: ended_at.put_nowait(checks)
-    checking = asyncio.create_task(RemovalCheck(store, shell).run())
+    checking = asyncio.create_task(DatabaseRemovalCheck(store, shell).run())
     try:
         assert await ended_at.get() == 10
     finally:

@@ -11,17 +11,17 @@ import apsw
 import pytest
 
 from taskd.config.settings import Config, NodeSection
-from taskd.core.tasks.job_numbers import COUNTER
+from taskd.core.tasks.job_numbers import JOB_COUNTER_NAME
 from taskd.core.tasks.spec import TaskState
-from taskd.daemon.admin.restore import not_restored, restore
-from taskd.daemon.state_dir import StateDirectory, identify
+from taskd.daemon.admin.restore import restore, restore_warnings
+from taskd.daemon.state_dir import StateDirectory, load_or_create_identity
 from taskd.errors import AlreadyRunning, Conflict, StoreError
-from taskd.store.cluster_name import StateOfOtherCluster
+from taskd.store.cluster_name import ClusterMismatchError
 from taskd.store.migrations import ObsoleteFormat
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.util.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
+from taskd.util.formats.backup_file import FORMAT, BackupFile, Manifest, encode_prefix, encode_suffix
 from tests.support.store_samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42
@@ -47,7 +47,7 @@ def backup_of(database: Path, target: Path, **changes: object) -> Path:
         "sha256": made.sha256, **changes,
     }  # fmt: skip
     manifest = Manifest(**fields)  # type: ignore[arg-type]
-    target.write_bytes(head(manifest, MADE_S) + copy.read_bytes() + tail(manifest))
+    target.write_bytes(encode_prefix(manifest, MADE_S) + copy.read_bytes() + encode_suffix(manifest))
     copy.unlink()
     return target
 
@@ -77,7 +77,7 @@ async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path
         await store.commit(commit(term=commit_id(4, NODE, 8, 0).term))
         assert not (await store.load()).is_empty, "it has known a leader since"
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
-        assert identify(state, 0, MADE_S).node_id == NODE
+        assert load_or_create_identity(state, 0, MADE_S).node_id == NODE
     assert (done.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
 
 
@@ -86,7 +86,7 @@ async def test_job_numbers_that_were_given_after_the_backup_are_not_given_again(
     for name in ("first", "second"):
         done = restore(backup, tmp_path / name, is_forced=False, is_new_node=False)
         with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
-            counts += [row.number for row in (await store.load()).metadata if row.name == COUNTER]
+            counts += [row.number for row in (await store.load()).metadata if row.name == JOB_COUNTER_NAME]
         backup = backup_of(done.directory / "taskd.db", tmp_path / f"{name}.tar")
     assert [later - earlier >= 1_000_000 for earlier, later in pairwise(counts)] == [True, True]
 
@@ -95,7 +95,7 @@ async def test_a_backup_can_be_restored_as_another_node(backup, tmp_path):
     done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=True)
     assert done.node_id == 0
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
-        assert identify(state, 0, MADE_S + 1).node_id != NODE
+        assert load_or_create_identity(state, 0, MADE_S + 1).node_id != NODE
 
 
 async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_path):
@@ -120,10 +120,10 @@ async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_pat
 async def test_restored_state_belongs_to_the_cluster_of_the_backup(backup, tmp_path, is_new_node):
     done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=is_new_node)
     other = NodeSection(state_dir=str(tmp_path / "new"), cluster="test")
-    assert "belongs to the cluster 'default'" in not_restored(done.directory, Config(node=other))[0]
-    with pytest.raises(StateOfOtherCluster):
-        StateDirectory.opened(other, ["scheduler"])
-    StateDirectory.opened(NodeSection(state_dir=other.state_dir), ["scheduler"]).close()
+    assert "belongs to the cluster 'default'" in restore_warnings(done.directory, Config(node=other))[0]
+    with pytest.raises(ClusterMismatchError):
+        StateDirectory.from_settings(other, ["scheduler"])
+    StateDirectory.from_settings(NodeSection(state_dir=other.state_dir), ["scheduler"]).close()
 
 
 async def test_a_running_daemon_is_left_alone(backup, tmp_path):
@@ -133,7 +133,7 @@ async def test_a_running_daemon_is_left_alone(backup, tmp_path):
 
 async def test_another_nodes_directory_is_left_alone(backup, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state", ["scheduler"])) as state:
-        identify(state, 5, MADE_S)
+        load_or_create_identity(state, 5, MADE_S)
     with pytest.raises(Conflict, match="belongs to node 5"):
         restore(backup, tmp_path / "state", is_forced=False, is_new_node=False)
 
@@ -176,7 +176,7 @@ async def test_a_newer_schema_is_refused(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         path = store.path
     with contextlib.closing(apsw.Connection(os.fspath(path))) as connection:
-        connection.pragma("user_version", schema.MIGRATIONS.newest + 1)
+        connection.pragma("user_version", schema.MIGRATIONS.latest_version + 1)
     backup = backup_of(path, tmp_path / "backup.tar")
     with pytest.raises(StoreError, match="newer taskd"):
         restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from taskd.api.service import OwnReads, Receipt
+from taskd.api.service import LocalReads, Receipt
 from taskd.core import events as ev
 from taskd.core.effects import Change
 from taskd.core.settings import SchedulerSettings
@@ -19,19 +19,19 @@ from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.daemon import service as service_module
 from taskd.daemon import task_service
 from taskd.daemon.curves import CurveProcess
-from taskd.daemon.relay.executors import ExecutorEnds
+from taskd.daemon.relay.executors import ExecutorShutdown
 from taskd.daemon.service import DaemonService
-from taskd.daemon.shell import Answered, monotonic
+from taskd.daemon.shell import NodeCallResult, monotonic
 from taskd.daemon.status import cluster_view as views_module
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import DiskFull, NoLeader, Unavailable
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
 from taskd.scheduler.disk.ages import Ages
 from taskd.scheduler.disk.metadata import MetadataTable
-from taskd.scheduler.disk.nodes import AWAY_MAX_S, KnownNodes
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX, KnownNodes
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.election.other_versions import OtherVersions
-from taskd.scheduler.replication.flaps import Flaps
+from taskd.scheduler.replication.flaps import FlapDetector
 from taskd.scheduler.replication.standby_tracker import StandbyView
 from taskd.schema.cluster import Handlers
 from taskd.transport.dial_errors import DialErrors
@@ -62,7 +62,7 @@ class FakeElection:
     def may_lead(self, node_id: int) -> bool:
         return node_id in self.willing
 
-    def why_no_leader(self, now: float) -> str:
+    def no_leader_reason(self, now: float) -> str:
         return "they look for each other"
 
 
@@ -85,9 +85,9 @@ class FakeScheduler:
         self.outbox = Outbox()
         self.registry = FakeRoster()
         self.settings = SchedulerSettings()
-        self.lacks_copies = False
-        self.is_being_copied = lambda commit_id: False
-        self.flaps = Flaps()
+        self.is_below_min_replicas = False
+        self.is_being_replicated = lambda commit_id: False
+        self.flaps = FlapDetector()
 
     def standbys(self, now: float) -> list[StandbyView]:
         return self.attached
@@ -132,24 +132,24 @@ class Stage:
         self.now_utc = 1000.0
         self.store = FakeStore()
         self.told: list[ev.Event] = []
-        self.answer = Answered([], "replicated")
+        self.answer = NodeCallResult([], "replicated")
         roles = ("scheduler",) if is_scheduler else ("worker",)
         self.shell = SimpleNamespace(
             node=SimpleNamespace(info=info(OWN, *roles), scheduler=self.scheduler if is_scheduler else None),
             subscriptions=Subscriptions(), store=self.store if is_scheduler else None,
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
-            utc=lambda: self.now_utc, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
+            utc=lambda: self.now_utc, api=self.ask, post_event=self.told.append, is_disk_full=False, is_store_unreachable=False,
             is_store_removed=False,
-            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="", taken_port=0),
-            leads=False,
+            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint="", conflicting_port=0),
+            is_leader=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
         self.keep_files = AsyncMock(return_value=True)  # returns whether a standby has the files
         files: Any = SimpleNamespace(
-            deletion=SimpleNamespace(keep_for=self.keep_files),
-            process=SimpleNamespace(copies_problems=dict, taken_port=0),
+            deletion=SimpleNamespace(protect_archives=self.keep_files),
+            process=SimpleNamespace(replication_problems=dict, conflicting_port=0),
         )
         unused: Any = None
         self.service = DaemonService(
@@ -164,13 +164,13 @@ class Stage:
             free_disk_min_bytes=1 << 20,
             audit_log=unused,
             access=unused,
-            executor_ends=ExecutorEnds(calls, None),
+            executor_shutdown=ExecutorShutdown(calls, None),
             curves=CurveProcess(None),
             backups=None,
-            work=None,
+            runners=None,
         )
 
-    async def ask(self, make: Any) -> Answered:
+    async def ask(self, make: Any) -> NodeCallResult:
         self.told.append(make(1))
         return self.answer
 
@@ -179,7 +179,7 @@ class Stage:
 
     def follow(self, leader: int | None) -> None:
         self.shell.leader = leader
-        self.shell.leads = leader == OWN
+        self.shell.is_leader = leader == OWN
         self.shell.term = Term(3, leader, 1) if leader is not None else None
         self.shell.subscriptions.leader_changed()
 
@@ -202,7 +202,7 @@ class Stage:
     def hire(self) -> None:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
-            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed="", closed_by="", services_by_type=dict),
+            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, unavailable_reason="", unavailable_code="", services_by_type=dict),
             used={}, usage=None, services={},
             types=frozenset(), seen_utc=1.0, has_stopped=False, deliveries={}, without_deliveries=list,
         )  # fmt: skip
@@ -290,7 +290,7 @@ async def test_a_worker_knows_who_leads() -> None:
     assert [(one.node_id, one.replication) for one in view.replicas] == [(OTHER, "leading"), (THIRD, None)]
     assert (view.leader_name, view.health, view.durability) == ("node-1", "ok", "local")
     assert not view.by_leader
-    assert await stage.service.own_reads() is OwnReads.NOTHING
+    assert await stage.service.local_reads() is LocalReads.NOTHING
     stage.follow(None)
     stage.peers, stage.now_utc = [], 1060.0
     view = stage.service.status()
@@ -312,7 +312,7 @@ async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> 
     stage.scheduler.nodes.write(NodeRow(OTHER, "renamed", ("scheduler",), None, 1030.0))
     (view,) = (one for one in stage.service.status().replicas if one.node_id == OTHER)
     assert (view.name, view.seen) == ("renamed", 1030.0)
-    stage.now_utc = 1030.0 + 10 * AWAY_MAX_S
+    stage.now_utc = 1030.0 + 10 * OUT_OF_SYNC_S_MAX
     assert [one.node_id for one in stage.service.status().replicas] == [OWN, OTHER], "there is still only one copy"
     stage.scheduler.nodes.forget([OTHER], stage.now_utc)
     assert [one.node_id for one in stage.service.status().replicas] == [OWN]
@@ -347,12 +347,12 @@ async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> N
     assert stage.service.status().health == "down"
     stage.lead()
     assert stage.service.ready().ready
-    stage.scheduler.lacks_copies = True
+    stage.scheduler.is_below_min_replicas = True
     assert stage.service.status().refuses == views_module.NO_STANDBY
     stage.hire()
     stage.remember(OTHER)
     assert stage.service.status().reason == f"{views_module.NO_STANDBY}; no standby is in sync (node-1 is away)"
-    stage.scheduler.lacks_copies = False
+    stage.scheduler.is_below_min_replicas = False
     assert stage.service.status().refuses == ""
     stage.shell.is_stopping = True
     assert stage.service.ready().reason == "this daemon is stopping"
@@ -364,24 +364,24 @@ async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> N
 async def test_a_standby_answers_reads_only_while_it_is_in_sync(stage: Stage) -> None:
     stage.follow(OTHER)
     stage.connect(OTHER)
-    assert await stage.service.own_reads() is OwnReads.NOTHING
+    assert await stage.service.local_reads() is LocalReads.NOTHING
     stage.scheduler.is_in_sync = True
-    assert await stage.service.own_reads() is OwnReads.SETTLED
+    assert await stage.service.local_reads() is LocalReads.SETTLED
 
 
 async def test_without_a_leader_one_is_waited_for_a_moment(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    asking = asyncio.ensure_future(stage.service.own_reads())
+    asking = asyncio.ensure_future(stage.service.local_reads())
     await asyncio.sleep(0)
     stage.follow(OTHER)
-    assert await asking is OwnReads.NOTHING
+    assert await asking is LocalReads.NOTHING
     stage.follow(None)
     stage.shell.leaderless_since = monotonic() - service_module.READ_WAIT_S
-    assert await stage.service.own_reads() is OwnReads.ALL
+    assert await stage.service.local_reads() is LocalReads.ALL
     stage.shell.leaderless_since = monotonic()
-    asking = asyncio.ensure_future(stage.service.own_reads())
+    asking = asyncio.ensure_future(stage.service.local_reads())
     await asyncio.sleep(0)
     stage.lead()
-    assert await asking is OwnReads.ALL
+    assert await asking is LocalReads.ALL
 
 
 async def test_a_watch_on_a_standby_receives_results_of_the_leader(stage: Stage) -> None:
@@ -420,10 +420,10 @@ async def test_known_tasks_are_not_submitted_again_and_wait_for_their_copy(stage
     receipt = await stage.service.api.tasks.submit(new(5, 6))
     assert (receipt.known, receipt.durability) == (set(), "replicated")
     stage.shell.newest_id = (1).to_bytes(16)
-    stage.answer = Answered([(7).to_bytes(16)], "local")
+    stage.answer = NodeCallResult([(7).to_bytes(16)], "local")
     receipt = await stage.service.api.tasks.submit(new(1, 7))
     assert (receipt.known, receipt.durability) == ({(1).to_bytes(16), (7).to_bytes(16)}, "local")
-    stage.answer = Answered([], "")
+    stage.answer = NodeCallResult([], "")
     stage.scheduler.durability = "replicated"
     assert (await stage.service.api.tasks.submit(new(1))).durability == "replicated"
     sent = [[task.id[-1] for task in event.tasks] for event in stage.told if isinstance(event, ev.Submitted)]
@@ -466,19 +466,19 @@ async def test_ids_above_the_newest_id_are_not_looked_up(stage: Stage) -> None:
 async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(task_service, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
+    monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     stage.lead()
     stage.shell.newest_id = (30).to_bytes(16)
     stage.store.tasks = {row(number).id: row(number) for number in range(1, 11)}
     rooms: list[tuple[int, int | None]] = []
 
-    async def ask(make: Any) -> Answered:
+    async def ask(make: Any) -> NodeCallResult:
         event = make(1)
-        rooms.append((len(event.tasks), event.rest and event.rest.tasks))
+        rooms.append((len(event.tasks), event.remaining_demand and event.remaining_demand.tasks))
         if len(event.tasks) > 1:  # Somebody else comes in between.
             await stage.service.api.tasks.submit(new(1000 + len(rooms)))
-        return Answered([], "replicated")
+        return NodeCallResult([], "replicated")
 
     stage.shell.ask = ask
     receipt = await stage.service.api.tasks.submit(new(*range(1, 151)))
@@ -496,14 +496,14 @@ async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
 async def test_a_list_that_fails_midway_frees_its_capacity_and_names_accepted_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
 ) -> None:
-    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(task_service, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
+    monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     stage.lead()
 
-    async def ask(make: Any) -> Answered:
-        if make(1).rest is None:
+    async def ask(make: Any) -> NodeCallResult:
+        if make(1).remaining_demand is None:
             raise error
-        return Answered([], "local")
+        return NodeCallResult([], "local")
 
     stage.shell.ask = ask
     with pytest.raises(type(error), match=text):
@@ -535,8 +535,8 @@ async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: St
 async def test_a_full_disk_takes_no_long_list_that_begins_with_known_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_service, "WHOLE_TASKS", 100)
-    monkeypatch.setattr(task_service, "PART_TASKS", 60)
+    monkeypatch.setattr(task_service, "ATOMIC_TASKS_MAX", 100)
+    monkeypatch.setattr(task_service, "BATCH_TASKS", 60)
     stage.lead()
     stage.store.tasks = {row(number).id: row(number) for number in range(1, 61)}
     stage.shell.newest_id = (60).to_bytes(16)

@@ -16,10 +16,10 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.daemon import shell as shell_module
-from taskd.daemon.shell import Answered, Shell
+from taskd.daemon.shell import NodeCallResult, Shell
 from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.errors import NoRoom, StoreError, Unavailable
+from taskd.errors import DatabaseFull, StoreError, Unavailable
 from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.scheduler.replication.standby_tracker import StandbyView
@@ -47,23 +47,23 @@ class FakeJournal:
 
 class FakeRunner:
     def __init__(self) -> None:
-        self.started: list[fx.Begin] = []
+        self.started: list[fx.LaunchRequest] = []
         self.written: list[msg.AttemptEnded] = []
 
-    def start(self, begins: list[fx.Begin]) -> None:
+    def start(self, begins: list[fx.LaunchRequest]) -> None:
         self.started += begins
 
-    def written_down(self, ended: list[msg.AttemptEnded]) -> None:
+    def on_journaled(self, ended: list[msg.AttemptEnded]) -> None:
         self.written += ended
 
     def terminate(self, key: msg.AttemptKey) -> None: ...
 
     def send_signal(self, effect: fx.SendSignal) -> None: ...
-    def end_delivery(self, effect: fx.EndDelivery) -> None: ...
+    def end_delivery(self, effect: fx.AbortDelivery) -> None: ...
 
     def connect_stream(self, effect: fx.ConnectStream) -> None: ...
 
-    def take_back(self, effect: fx.TakeBack) -> None: ...
+    def take_back(self, effect: fx.RecallCalls) -> None: ...
     def cache_archives(self, effect: fx.CacheArchives) -> None: ...
     def kill(self, key: msg.AttemptKey) -> None: ...
 
@@ -102,37 +102,37 @@ def runs(*numbers: int) -> ev.Received:
 
 async def test_a_client_is_answered_when_the_disk_has_it(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.ask(submitted(1)))
+    asking = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     assert not asking.done()
     store.commits[-1][1].set_result(None)
-    assert await asking == Answered([], "local")
+    assert await asking == NodeCallResult([], "local")
 
 
 async def test_events_of_one_loop_turn_share_a_commit(head: Shell, store: FakeStore) -> None:
     before = len(store.commits)
-    await asyncio.gather(*(head.ask(submitted(number)) for number in range(1, 50)))
+    await asyncio.gather(*(head.call(submitted(number)) for number in range(1, 50)))
     assert len(store.commits) == before + 1
 
 
 async def test_a_failed_commit_answers_all_who_wait_and_ends_the_daemon(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    first = asyncio.ensure_future(head.ask(submitted(1)))
+    first = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
-    second = asyncio.ensure_future(head.ask(submitted(2)))  # Behind the commit that fails.
+    second = asyncio.ensure_future(head.call(submitted(2)))  # Behind the commit that fails.
     await asyncio.sleep(0)
     store.commits[-1][1].set_exception(StoreError("the disk is full"))
     for asking in (first, second):
-        with pytest.raises(Unavailable, match="not known"):
+        with pytest.raises(Unavailable, match="may or may not"):
             await asking
     assert await head.exited == (1, "commit failed: the disk is full")
     with pytest.raises(Unavailable, match="stopping"):
-        await head.ask(submitted(3))
+        await head.call(submitted(3))
 
 
 async def test_a_client_that_goes_away_is_forgotten(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.ask(submitted(1)))
+    asking = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -148,19 +148,19 @@ async def test_a_commit_waits_for_space_on_a_full_disk(
 ) -> None:
     monkeypatch.setattr(shell_module, "COMMIT_RETRY_S", 0.001)
     store.is_held = True
-    answer = asyncio.ensure_future(head.ask(submitted(1)))
+    answer = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     for _ in range(3):
         tried = len(store.commits)
-        store.commits[-1][1].set_exception(NoRoom("the disk is full"))
+        store.commits[-1][1].set_exception(DatabaseFull("the disk is full"))
         await until(lambda: len(store.commits) > tried)  # noqa: B023  # awaited before it changes
-        assert head.lacks_room
+        assert head.is_waiting_for_space
         assert not head.is_commit_late, "the database has answered"
     assert not answer.done()
     assert store.commits[-1][0] is store.commits[-2][0]
     store.commits[-1][1].set_result(None)
     await answer
-    assert not head.lacks_room
+    assert not head.is_waiting_for_space
     assert not head.exited.done()
 
 
@@ -171,7 +171,7 @@ async def test_a_lost_store_ends_the_daemon_without_waiting_for_a_commit(head: S
 
 async def test_closing_answers_all_waiting_clients(head: Shell, store: FakeStore) -> None:
     store.is_held = True
-    asking = asyncio.ensure_future(head.ask(submitted(1)))
+    asking = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
     head.close()
     with pytest.raises(Unavailable, match="stopping"):
@@ -191,7 +191,7 @@ async def test_a_bug_in_the_node_ends_the_daemon_and_lets_nothing_out(
     assert isinstance(head.mesh, FakeMesh)
     commits = len(store.commits)
     monkeypatch.setattr(head.node, "handle", half_done)
-    asking = asyncio.ensure_future(head.ask(submitted(1)))
+    asking = asyncio.ensure_future(head.call(submitted(1)))
     status, reason = await head.exited
     assert (status, "ZeroDivisionError" in reason) == (1, True)
     await asyncio.sleep(0)
@@ -206,7 +206,7 @@ async def test_a_bug_in_the_node_ends_the_daemon_and_lets_nothing_out(
 async def test_an_effect_that_cannot_be_done_ends_the_daemon(
     worker: Shell, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(begins: list[fx.Begin]) -> None:
+    def broken(begins: list[fx.LaunchRequest]) -> None:
         raise RuntimeError("no such runner")
 
     monkeypatch.setattr(worker.runner, "start", broken)
@@ -322,7 +322,7 @@ async def test_a_peer_that_breaks_the_protocol_is_let_go(head: Shell, monkeypatc
     monkeypatch.setattr(head.mesh, "disconnect", lambda node_id, reason: ended.append((node_id, reason)))
     with monkeypatch.context() as patch:
         patch.setattr(head.node, "take_effects", lambda now: [fx.Disconnect(7, "it lies")])
-        head._turn()
+        head._flush_effects()
     assert ended == [(7, "it lies")]
 
 
@@ -334,7 +334,7 @@ async def test_the_newest_id_includes_tasks_of_other_schedulers(head: Shell, mon
     head._commit(fx.Commit(1, inserted=[row(5), row(9), row(7)]))
     assert head.newest_id == (9).to_bytes(16)
     await until(head._commits.empty)
-    head._commit(fx.Commit(2, taken=[row(8)], updated=[row(12)]))
+    head._commit(fx.Commit(2, replicated=[row(8)], updated=[row(12)]))
     assert head.newest_id == (9).to_bytes(16), "what is updated is known already"
 
 
@@ -428,8 +428,8 @@ async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 async def test_metrics_are_present_and_correct(head: Shell) -> None:
-    await head.ask(submitted(1, 2, 3))
-    text = NodeCollector(head, lambda: 4, list, list, hides_types=False).text().decode()
+    await head.call(submitted(1, 2, 3))
+    text = NodeCollector(head, lambda: 4, list, list, hides_types=False).render().decode()
     lines = set(text.splitlines())
     assert 'taskd_tasks{queue="default",state="queued"} 3.0' in lines
     assert 'taskd_tasks_submitted_total{queue="default",type="command"} 3.0' in lines
@@ -448,7 +448,7 @@ async def test_the_lag_of_each_standby_is_reported(head: Shell, monkeypatch: pyt
     assert head.node.scheduler is not None
     views = [StandbyView(5, "in_sync", 2, 0.5), StandbyView(6, "catching_up", 0, 0.0)]
     monkeypatch.setattr(head.node.scheduler, "standbys", lambda now: views)
-    lines = set(NodeCollector(head, lambda: 4, list, list, hides_types=False).text().decode().splitlines())
+    lines = set(NodeCollector(head, lambda: 4, list, list, hides_types=False).render().decode().splitlines())
     assert 'taskd_replication_lag_commits{node="5"} 2.0' in lines
     assert 'taskd_replication_lag_seconds{node="5"} 0.5' in lines
     assert "taskd_standbys_in_sync 1.0" in lines
@@ -457,7 +457,7 @@ async def test_the_lag_of_each_standby_is_reported(head: Shell, monkeypatch: pyt
 @pytest.mark.parametrize(
     ("store", "handlers", "error"),
     [
-        (FakeStore(), {fx.Forged: print}, "without a handler: StartRun$"),
+        (FakeStore(), {fx.ReportForgery: print}, "without a handler: StartRun$"),
         (None, OTHER_HANDLERS, "without a handler: Commit, ReadAll, "),
         (FakeStore(), {**OTHER_HANDLERS, fx.Log: print}, "with two handlers: Log$"),
     ],

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import WorkerSection
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec
 from taskd.daemon.worker import software as software_module
 from taskd.daemon.worker.software import Software
@@ -25,8 +25,8 @@ async def checked(settings: WorkerSection) -> Software:
 
 
 def spec_with(software: Software, /, **options: object) -> TaskSpec:
-    begin = software.apply_to(Begin(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
-    assert isinstance(begin, Begin)
+    begin = software.apply_to(LaunchRequest(KEY, TaskSpec("command", **options)))  # type: ignore[arg-type]
+    assert isinstance(begin, LaunchRequest)
     return begin.spec
 
 
@@ -63,8 +63,8 @@ async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.Lo
     software = await checked(there)
     assert software.labels == {"software.it": "yes", "software.slurm-job": "yes"}
     assert caplog.messages == ["software is not offered"] * 3
-    software.change(gone)
-    problem = software.apply_to(Begin(KEY, TaskSpec("command", software="it")))
+    software.apply_settings(gone)
+    problem = software.apply_to(LaunchRequest(KEY, TaskSpec("command", software="it")))
     assert isinstance(problem, ErrorInfo)
     assert "'it'" in problem.message
 
@@ -96,7 +96,7 @@ async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers
         return stat(path, **options)
 
     monkeypatch.setattr(os, "stat", hanging_stat)
-    monkeypatch.setattr(software_module, "ANSWER_WAIT_S", 0.01)
+    monkeypatch.setattr(software_module, "CHECK_WAIT_S", 0.01)
     monkeypatch.setattr(software_module, "HANGS_S", 0.1)
     spec_with(software, software="far")
     while not software.problems:

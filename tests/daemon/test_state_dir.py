@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import NodeSection, socket_path
-from taskd.daemon.state_dir import SocketPlace, StateDirectory, choose_socket, identify
+from taskd.daemon.state_dir import SocketReservation, StateDirectory, load_or_create_identity, reserve_socket
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.util.system import paths
 
@@ -28,7 +28,7 @@ BOTH = ("scheduler", "worker")
 def run_directory(tmp_path: Path, monkeypatch) -> Path:
     """Stands in for /run/taskd."""
     run = tmp_path / "run"
-    monkeypatch.setattr(paths, "places", lambda: paths.Places("", str(tmp_path / "usual"), str(run)))
+    monkeypatch.setattr(paths, "base_directories", lambda: paths.BaseDirectories("", str(tmp_path / "usual"), str(run)))
     return run
 
 
@@ -41,7 +41,7 @@ def listener() -> Iterator[socket.socket]:
 def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UTC):
     state = StateDirectory(path, roles or ("scheduler",))
     try:
-        return identify(state, wanted_id, now_utc)
+        return load_or_create_identity(state, wanted_id, now_utc)
     finally:
         state.close()
 
@@ -51,8 +51,8 @@ def new_identity(path: Path, *roles, wanted_id: int = 0, now_utc: float = NOW_UT
 
 def test_each_role_has_a_private_directory(tmp_path):
     state = StateDirectory(tmp_path / "a" / "state", BOTH)
-    assert state.main == state.of("scheduler")
-    for directory in (state.path, state.of("scheduler"), state.of("worker")):
+    assert state.main == state.role_directory("scheduler")
+    for directory in (state.path, state.role_directory("scheduler"), state.role_directory("worker")):
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
     state.close()
 
@@ -62,8 +62,8 @@ def test_the_settings_name_the_directory_or_the_usual_one_is_used(tmp_path, run_
         (NodeSection(state_dir=str(tmp_path / "mine")), tmp_path / "mine"),
         (NodeSection(), tmp_path / "usual"),
     ):
-        state = StateDirectory.opened(settings, ("worker",))
-        assert state.of("worker") == expected / "worker"
+        state = StateDirectory.from_settings(settings, ("worker",))
+        assert state.role_directory("worker") == expected / "worker"
         state.close()
 
 
@@ -234,12 +234,12 @@ def test_a_crash_while_writing_leaves_no_half_identity(tmp_path, monkeypatch):
     [(("scheduler",), "taskd-scheduler.sock"), (("worker",), "taskd-worker.sock"), (BOTH, "taskd.sock")],
 )
 def test_the_socket_of_a_daemon_follows_from_its_roles(run_directory, roles, name):
-    first = choose_socket(NodeSection(), roles)
+    first = reserve_socket(NodeSection(), roles)
     assert first.path == f"{run_directory}/{name}"
     with pytest.raises(AlreadyRunning, match=f"{name}: stop it first"):
-        choose_socket(NodeSection(), roles)
+        reserve_socket(NodeSection(), roles)
     first.close()
-    choose_socket(NodeSection(), roles).close()
+    reserve_socket(NodeSection(), roles).close()
 
 
 def test_a_directory_that_is_too_long_for_the_name_of_the_role_gets_the_usual_name():
@@ -248,7 +248,7 @@ def test_a_directory_that_is_too_long_for_the_name_of_the_role_gets_the_usual_na
 
 
 def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory):
-    place = choose_socket(NodeSection(state_dir=str(tmp_path / "mine")), BOTH)
+    place = reserve_socket(NodeSection(state_dir=str(tmp_path / "mine")), BOTH)
     assert place.path == f"{tmp_path}/mine/taskd.sock"
     assert stat.S_IMODE((tmp_path / "mine").stat().st_mode) == 0o700
     place.close()
@@ -257,17 +257,17 @@ def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory)
 def test_the_socket_of_a_dead_daemon_is_removed(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))  # Never listened on, as if its process were gone.
-    place = choose_socket(NodeSection(socket=str(path)), ("worker",))
+    place = reserve_socket(NodeSection(socket=str(path)), ("worker",))
     assert place.path == str(path)
     assert not path.exists()
     place.close()
 
 
 def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listener):
-    first = choose_socket(NodeSection(), ("scheduler",))
+    first = reserve_socket(NodeSection(), ("scheduler",))
     listener.bind(first.path)
     with pytest.raises(AlreadyRunning):
-        choose_socket(NodeSection(), ("scheduler",))
+        reserve_socket(NodeSection(), ("scheduler",))
     assert Path(first.path).exists()
     first.close()
     assert not Path(first.path).exists()
@@ -279,10 +279,10 @@ def test_only_one_of_two_simultaneous_daemons_gets_the_socket(tmp_path, listener
     listener.bind(settings.socket)
     begin = threading.Barrier(2)
 
-    def start(_: int) -> SocketPlace | None:
+    def start(_: int) -> SocketReservation | None:
         begin.wait()
         with suppress(AlreadyRunning):
-            return choose_socket(settings, ("worker",))
+            return reserve_socket(settings, ("worker",))
 
     with ThreadPoolExecutor(2) as pool:
         (place,) = [place for place in pool.map(start, range(2)) if place is not None]
@@ -294,7 +294,7 @@ def test_a_foreign_listener_keeps_its_socket(tmp_path, listener):
     listener.bind(str(path))
     listener.listen()
     with pytest.raises(AlreadyRunning, match="another daemon is listening on"):
-        choose_socket(NodeSection(socket=str(path)), ("worker",))
+        reserve_socket(NodeSection(socket=str(path)), ("worker",))
     assert path.exists()
 
 
@@ -302,18 +302,18 @@ def test_a_file_in_the_way_is_not_removed(tmp_path):
     path = tmp_path / "notes.txt"
     path.write_text("important")
     with pytest.raises(ConfigError, match="in the way of the socket"):
-        choose_socket(NodeSection(socket=str(path)), ("worker",))
+        reserve_socket(NodeSection(socket=str(path)), ("worker",))
     assert path.read_text() == "important"
 
 
 def test_an_impossible_socket_path_is_refused_with_a_reason(tmp_path):
     with pytest.raises(ConfigError, match=f"{tmp_path}/none/a.sock.lock cannot be used: No such file"):
-        choose_socket(NodeSection(socket=f"{tmp_path}/none/a.sock"), ("worker",))
+        reserve_socket(NodeSection(socket=f"{tmp_path}/none/a.sock"), ("worker",))
     with pytest.raises(ConfigError, match="at most 107"):
-        choose_socket(NodeSection(socket="/" + "x" * 107), ("worker",))
+        reserve_socket(NodeSection(socket="/" + "x" * 107), ("worker",))
 
 
 def test_closing_a_place_without_a_socket_is_no_error(tmp_path):
-    place = choose_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
-    assert isinstance(place, SocketPlace)
+    place = reserve_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
+    assert isinstance(place, SocketReservation)
     place.close()

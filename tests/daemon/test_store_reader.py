@@ -11,7 +11,7 @@ import pytest
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.backlog import Backlog
-from taskd.daemon.store_reader import AT_ONCE_MAX, StoreReader
+from taskd.daemon.store_reader import CONCURRENCY_MAX, StoreReader
 from taskd.errors import Overloaded, StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
@@ -50,7 +50,7 @@ class FakeStore:
         await self._answer("backlog", after)
         return BACKLOG, b"next"
 
-    async def lacking(self, seen: Any, after: bytes) -> tuple[list[TaskRow], bytes | None]:
+    async def missing_rows(self, seen: Any, after: bytes) -> tuple[list[TaskRow], bytes | None]:
         await self._answer("lacking", seen, after)
         return [row(2)], None
 
@@ -66,11 +66,13 @@ class FakeStore:
         await self._answer("states", ids)
         return {b"id": 3}
 
-    async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
+    async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
         await self._answer("entries", array)
         return {20: 7}, 9
 
-    async def ended_before(self, time_s: float, old_commits: object, after: bytes) -> tuple[list[bytes], bytes | None]:
+    async def finished_before(
+        self, time_s: float, old_commits: object, after: bytes
+    ) -> tuple[list[bytes], bytes | None]:
         await self._answer("ended_before", time_s, old_commits, after)
         return [b"old"], b"next"
 
@@ -97,12 +99,12 @@ async def stage() -> AsyncIterator[Stage]:
     ("effect", "asked", "event"),
     [
         (fx.ReadBacklog(1, b"a"), ("backlog", b"a"), ev.BacklogRead(1, BACKLOG, b"next")),
-        (fx.ReadLacking(2, SEEN, b"b"), ("lacking", SEEN, b"b"), ev.RowsRead(2, [row(2)], None)),
+        (fx.ReadMissingRows(2, SEEN, b"b"), ("lacking", SEEN, b"b"), ev.RowsRead(2, [row(2)], None)),
         (fx.ReadRows(3, [b"c"]), ("rows", [b"c"]), ev.RowsRead(3, [row(3)])),
         (fx.ReadIds(4, b"d"), ("ids", b"d"), ev.IdsRead(4, [b"id"], b"next")),
-        (fx.ReadOld(5, 6.0, (), b"e"), ("ended_before", 6.0, (), b"e"), ev.IdsRead(5, [b"old"], b"next")),
+        (fx.ReadExpired(5, 6.0, (), b"e"), ("ended_before", 6.0, (), b"e"), ev.IdsRead(5, [b"old"], b"next")),
         (fx.ReadStates(6, [b"f"]), ("states", [b"f"]), ev.StatesRead(6, {b"id": 3})),
-        (fx.ReadEntries(7, b"g"), ("entries", b"g"), ev.EntriesRead(7, {20: 7}, 9)),
+        (fx.ReadArrayTaskCounts(7, b"g"), ("entries", b"g"), ev.ArrayTaskCountsRead(7, {20: 7}, 9)),
     ],
 )
 async def test_every_read_runs_and_posts_its_result(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
@@ -131,12 +133,12 @@ async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage) ->
 
 async def test_only_a_few_reads_run_at_once(stage: Stage) -> None:
     stage.store.free.clear()
-    for call in range(3 * AT_ONCE_MAX):
+    for call in range(3 * CONCURRENCY_MAX):
         stage.store_reader.enqueue(fx.ReadIds(call, b""))
     for _ in range(20):
         await asyncio.sleep(0)
-    assert stage.store.at_once == AT_ONCE_MAX
+    assert stage.store.at_once == CONCURRENCY_MAX
     stage.store.free.set()
-    calls = {(await stage.told.get()).call for _ in range(3 * AT_ONCE_MAX)}  # type: ignore[attr-defined]
-    assert calls == set(range(3 * AT_ONCE_MAX))
-    assert stage.store.at_once_max == AT_ONCE_MAX
+    calls = {(await stage.told.get()).call for _ in range(3 * CONCURRENCY_MAX)}  # type: ignore[attr-defined]
+    assert calls == set(range(3 * CONCURRENCY_MAX))
+    assert stage.store.at_once_max == CONCURRENCY_MAX

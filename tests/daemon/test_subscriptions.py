@@ -29,7 +29,7 @@ def change(number: int, state: TaskState = TaskState.SUCCEEDED) -> Change:
 def watching(subscriptions: Subscriptions, *numbers: int) -> TaskWatch:
     watch = TaskWatch(subscriptions)
     for number in numbers:
-        watch.add_open([id_of(number)])
+        watch.add_unfinished([id_of(number)])
     return watch
 
 
@@ -71,8 +71,8 @@ async def test_an_ended_task_is_delivered_at_once_and_only_once() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2, 3)
     subscriptions.announce([change(3)])
-    watch.add_ended(change(2))
-    watch.add_ended(change(3))
+    watch.add_finished(change(2))
+    watch.add_finished(change(3))
     watch.drop([id_of(1)])
     assert [one.id for one in await watch.next(LONG_S)] == [id_of(3), id_of(2)]
     assert not subscriptions._watches
@@ -100,7 +100,7 @@ async def test_time_runs_out(timeout_s: float) -> None:
 
 
 async def test_nothing_is_left_of_a_closed_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_module, "CLOSED_AT_ONCE", 600)
+    monkeypatch.setattr(hub_module, "RELEASE_BATCH_SIZE", 600)
     subscriptions = Subscriptions()
     watch, other = watching(subscriptions, *range(1000)), watching(subscriptions, 5)
     waiting = await begun(watch)
@@ -150,7 +150,7 @@ async def test_a_slow_reader_is_cut_off_with_an_error(monkeypatch: pytest.Monkey
     (stream,) = subscriptions._streams
     assert not stream.is_closed, "a reader that has read everything may get any number at once"
     subscriptions.announce([change(9)])
-    assert len(stream._pieces) == 1, "what nobody will read is not kept"
+    assert len(stream._batches) == 1, "what nobody will read is not kept"
     subscriptions.announce([change(10)])
     (events,) = [events async for events in slow]
     assert [(event.kind, event.at) for event in events] == [("gap", 1.0)]
@@ -185,7 +185,7 @@ async def test_results_are_not_kept_for_streams() -> None:
     await asyncio.sleep(0)
     subscriptions.announce([msgspec.structs.replace(change(1), report=b"large")])
     (stream,) = subscriptions._streams
-    (kept,) = stream._pieces[0]
+    (kept,) = stream._batches[0]
     assert isinstance(kept, Change)
     assert not kept.report
     reader.cancel()
@@ -202,7 +202,7 @@ async def test_a_large_submission_comes_to_a_stream_in_parts_and_others_have_the
     while len(got) < 20_000:
         await asyncio.sleep(0)
         time_slicer += 1
-    assert time_slicer >= 20_000 / hub_module.SLICE
+    assert time_slicer >= 20_000 / hub_module.EVENTS_PER_READ
     subscriptions.close()
     await reader
     assert [event.id for event in got] == [str(UUID(int=number)) for number in range(20_000)]

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.spec import ArraySpec, to_thousandths
+from taskd.core.tasks.spec import ArraySpec, to_milli_units
 from taskd.daemon.status.live_feed import LiveFeed
-from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
+from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits
 from taskd.protocol.messages import GpuUsage, Usage, id_text
 from taskd.scheduler.leader.explain import explain
 from taskd.schema.cluster import ClusterView
@@ -25,7 +25,7 @@ def counted(world: World) -> dict[str, int]:
 
 
 def waits(world: World, *, hides_types: bool = False) -> list[LiveWait]:
-    return why_tasks_wait(world.scheduler, counted(world), hides_types=hides_types)
+    return summarize_waits(world.scheduler, counted(world), hides_types=hides_types)
 
 
 def view(world: World) -> ClusterView:
@@ -35,7 +35,7 @@ def view(world: World) -> ClusterView:
 
 
 def seen(world: World) -> Live:
-    return digest(
+    return summarize(
         world.scheduler, view(world), world.utc, TaskRates(3.0, 1.0), waits(world), LiveCurves(15, [], [], [], [])
     )
 
@@ -45,7 +45,7 @@ def test_a_task_that_ran_between_two_digests_is_reported() -> None:
     feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
 
     def wakes_readers(now: float) -> bool:
-        made = feed._digest_ready
+        made = feed._summary_ready
         feed._refresh(world.scheduler, now)
         return made.is_set()
 
@@ -58,7 +58,7 @@ def test_the_digest_groups_the_wait_reasons_of_explain() -> None:
     world = World().cluster(offer=offer(1))
     first, *_ = world.submit(5)
     world.end(first, took_s=10.0)
-    (huge,) = world.submit(resources={"memory": to_thousandths(512)})
+    (huge,) = world.submit(resources={"memory": to_milli_units(512)})
     world.submit(3, not_before_utc=world.utc + 50)
     found = waits(world)
     assert [(it.count, it.reason, it.never) for it in found] == [

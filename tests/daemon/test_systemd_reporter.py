@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from taskd.daemon import sd_notify as manager_module
-from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter, status_text
+from taskd.daemon.sd_notify import HealthCheck, Notifier, StartupReporter, SystemdReporter, status_text
 from taskd.schema.cluster import ClusterView, Ready, SchedulerView
 
 WATCHDOG_US = 20_000
@@ -48,7 +48,7 @@ class Signs:
     def __init__(self) -> None:
         self.trouble = ""
 
-    async def why_unhealthy(self) -> str:
+    async def unhealthy_reason(self) -> str:
         return self.trouble
 
 
@@ -101,11 +101,11 @@ async def test_a_daemon_is_ready_without_a_leader_and_its_status_says_so(tmp_pat
 
 async def test_a_daemon_that_waits_for_its_key_is_ready_and_alive(tmp_path: Path) -> None:
     listener = Listener(tmp_path / "notify")
-    startup = Startup(Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": str(WATCHDOG_US)}))
+    startup = StartupReporter(Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": str(WATCHDOG_US)}))
     with listener.channel:
-        startup.waits_for("the cluster key")
+        startup.report_waiting("the cluster key")
         heard = [await listener.hear() for _ in range(3)]
-        startup.end()
+        startup.finish()
     assert heard == ["READY=1\nSTATUS=waiting for the cluster key", "WATCHDOG=1", "WATCHDOG=1"]
 
 
@@ -123,16 +123,16 @@ async def test_a_status_is_sent_only_when_it_changes(tmp_path: Path, monkeypatch
 async def test_the_watchdog_is_not_fed_during_a_stall(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(manager_module, "UNWELL_POLL_S", 0.001)
+    monkeypatch.setattr(manager_module, "UNHEALTHY_POLL_S", 0.001)
     caplog.set_level(logging.INFO, "taskd")
     signs = Signs()
     asked = asyncio.Event()
 
-    async def why_unhealthy() -> str:
+    async def unhealthy_reason() -> str:
         asked.set()
         return signs.trouble
 
-    monkeypatch.setattr(signs, "why_unhealthy", why_unhealthy)
+    monkeypatch.setattr(signs, "unhealthy_reason", unhealthy_reason)
     signs.trouble = "a commit is under way for 30 s"
     async with told(tmp_path, Looks(), signs) as (_, listener):
         assert "READY" in await listener.hear()
@@ -206,25 +206,25 @@ async def answering(path: Path, answer: bytes) -> AsyncIterator[str]:
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
 async def test_any_answer_of_the_socket_counts_as_healthy(tmp_path: Path, answer: bytes) -> None:
     async with answering(tmp_path / "s", answer) as path:
-        assert await HealthCheck(path, lambda: 1.0, 2.5).why_unhealthy() == ""
+        assert await HealthCheck(path, lambda: 1.0, 2.5).unhealthy_reason() == ""
 
 
 async def test_a_peer_that_stays_connected_without_data_is_unhealthy(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
-        assert await HealthCheck(path, lambda: 7.6, 2.5).why_unhealthy() == "a connected peer was silent for 8 s"
+        assert await HealthCheck(path, lambda: 7.6, 2.5).unhealthy_reason() == "a connected peer was silent for 8 s"
 
 
 async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     health_check = HealthCheck(str(tmp_path / "s"), float, 2.5)
-    assert "is not responding" in await health_check.why_unhealthy()
+    assert "is not responding" in await health_check.unhealthy_reason()
     async with answering(tmp_path / "s", b""):
-        assert "is not responding" in await health_check.why_unhealthy()
+        assert "is not responding" in await health_check.unhealthy_reason()
     (tmp_path / "s").unlink(missing_ok=True)
-    monkeypatch.setattr(manager_module, "ANSWER_S_MAX", 0.05)
+    monkeypatch.setattr(manager_module, "RESPONSE_S_MAX", 0.05)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "s"))
         deaf.listen()
-        assert "is not responding" in await health_check.why_unhealthy()
+        assert "is not responding" in await health_check.unhealthy_reason()
 
 
 def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) -> None:
@@ -232,4 +232,4 @@ def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) 
         crowded.bind(str(tmp_path / "s"))
         crowded.listen(0)
         user.connect(str(tmp_path / "s"))
-        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, 2.5).why_unhealthy()) == ""
+        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, 2.5).unhealthy_reason()) == ""

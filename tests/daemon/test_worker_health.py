@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import NOT_MOUNTED, HttpCall, Outcome, TaskSpec, error_info
 from taskd.daemon.worker import health
 from taskd.daemon.worker.health import WorkerHealth
 from taskd.protocol.messages import AttemptEnded
-from taskd.worker.runner.base import not_started
+from taskd.worker.runner.base import spawn_failed
 from taskd.worker.runner.http import HttpRunner
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
@@ -27,7 +27,7 @@ from tests.support.stage import Stage, new_key, until
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("CHECK_S", "RETRY_S", "RECOVERY_S"):
         monkeypatch.setattr(health, name, 0.02)
-    monkeypatch.setattr(health, "ANSWER_WAIT_S", 60.0)
+    monkeypatch.setattr(health, "CHECK_WAIT_S", 60.0)
 
 
 @asynccontextmanager
@@ -44,18 +44,18 @@ async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path:
     missing = tmp_path / "missing"
     ended: list[AttemptEnded] = []
     async with watched(tmp_path, missing, ended) as health:
-        other = not_started(new_key(), error_info("FileNotFoundError", "no such program"))
-        assert health.hold_back([not_started(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
+        other = spawn_failed(new_key(), error_info("FileNotFoundError", "no such program"))
+        assert health.hold_back([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
         await until(lambda: bool(ended))
         assert ended[0].outcome == Outcome.RETURNED
-        assert health.why_closed == "out of order: a disk is full or does not work"
+        assert health.unavailable_reason == "out of order: a disk is full or does not work"
         assert [(problem.kind, problem.subject) for problem in health.problems()] == [("disk", str(missing))]
         missing.mkdir()
         await until(lambda: not health.problems())
 
 
 async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_path: Path) -> None:
-    attempt = not_started(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
+    attempt = spawn_failed(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
     ended: list[AttemptEnded] = []
     async with watched(tmp_path, tmp_path, ended) as health:
         assert health.hold_back([attempt]) == []
@@ -66,7 +66,7 @@ async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_pat
 
 async def test_a_task_that_waits_for_its_directory_frees_its_slot_at_once(tmp_path: Path) -> None:
     """Otherwise a few dozen such tasks keep all later tasks of their owner from starting."""
-    attempt = not_started(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
+    attempt = spawn_failed(new_key(), error_info(NOT_MOUNTED, "/home is not mounted"))
     async with watched(tmp_path, tmp_path, []) as health:
         assert [it.outcome for it in health.hold_back([attempt])] == [Outcome.RETURNED]
 
@@ -94,7 +94,7 @@ async def test_an_http_call_whose_process_is_withdrawn_has_not_started(tmp_path:
         key = new_key()
         os.kill(stage.supervisor.pid, signal.SIGSTOP)
         try:
-            calls.start([Begin(key, TaskSpec("http", http=HttpCall("http://127.0.0.1:1/")))])
+            calls.start([LaunchRequest(key, TaskSpec("http", http=HttpCall("http://127.0.0.1:1/")))])
             await stage.start_of(key)
             stage.supervisor.withdraw_starts("it does not answer")
             end = await stage.end_of(key)

@@ -14,10 +14,10 @@ from random import Random
 import pytest
 
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import FilesSpec
-from taskd.daemon.archive_names import HeldTasks
-from taskd.fileserver.blob_store import FILE_BYTES, ArchiveStore
+from taskd.daemon.archive_references import HeldTasks
+from taskd.fileserver.blob_store import FILE_OVERHEAD_BYTES, ArchiveStore
 from taskd.fileserver.tombstones import Tombstones
 from tests.support.file_nodes import named
 from tests.support.lab import SimulatedLab, simulated_lab
@@ -80,7 +80,7 @@ class LabYear:
                 len(SWEEP), max_concurrent=1, owner="cleo", files=FilesSpec(fetch=("out",))
             )
         if day in SWEEP:
-            entry = entry_id(self._array, SWEEP.index(day) + 1)
+            entry = array_task_id(self._array, SWEEP.index(day) + 1)
             self._safe_until[await self.lab.finish(entry, self._random.randbytes(90 * KIB))] = SWEEP[-1] + 6
 
     async def _run(self, owner: str, size: int, day: int) -> tuple[bytes, str]:
@@ -104,7 +104,7 @@ class LabYear:
             stored = scheduler.stored()
             assert safe <= set(os.listdir(scheduler.directory)), "a result is not safe for long enough"
             assert self._cleaned.isdisjoint(stored), "something deleted is still there"
-            assert sum(stored.values()) + FILE_BYTES * len(stored) <= STORE_BYTES
+            assert sum(stored.values()) + FILE_OVERHEAD_BYTES * len(stored) <= STORE_BYTES
         stored = self.lab.leader.stored()
         assert of_ana <= stored.keys(), "the owner who has least has lost a result"
         if day in range(SWEEP.stop, STANDBY_AWAY.stop):
@@ -144,7 +144,7 @@ async def _nothing(*arguments: object) -> None:
     [
         pytest.param(Tombstones, "get", lambda *_: None, "something deleted", id="forgets its deletions"),
         pytest.param(ArchiveStore, "retire", lambda *_: None, "no room", id="counts old results"),
-        pytest.param(HeldTasks, "add_sweeps", _nothing, "not safe", id="ages the entries of open sweeps"),
+        pytest.param(HeldTasks, "add_unexpired_sweeps", _nothing, "not safe", id="ages the entries of open sweeps"),
     ],
 )
 async def test_a_year_detects_mutants(

@@ -11,7 +11,7 @@ from functools import cached_property
 from itertools import product
 from typing import Any
 
-from taskd.core.tasks.arrays import NUMBER_MAX
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX
 
 Values = dict[str, str]
 Outcome = dict[str, float | str] | str | None  # a result, or the reason of a failure
@@ -65,7 +65,7 @@ class Sweep:
 
     def selected(self, numbers: str) -> Iterator[dict[str, Any]]:
         """The entries in ranges such as "1-5,9-9"; all entries if the text is empty."""
-        for part in (numbers or f"0-{NUMBER_MAX}").split(","):
+        for part in (numbers or f"0-{ARRAY_INDEX_MAX}").split(","):
             first, last = map(int, part.split("-"))
             yield from self.entries[max(0, first - 1) : last]
 

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from taskd.dashboard.session import CODE_S, BrowserSession
+from taskd.dashboard.session import CODE_TTL_S, BrowserSession
 from taskd.errors import TaskdError
 from tests.support.gateways import PAGE, Dashboard, dashboard
 
@@ -163,7 +163,7 @@ def test_a_code_works_once_and_for_a_minute() -> None:
     assert secret is not None
     assert session.exchange(second, 2.0) is None, "it was used"
     assert session.exchange("", 2.0) is None
-    assert session.exchange(session.new_code(3.0), 3.0 + CODE_S) is None, "it is too old"
+    assert session.exchange(session.new_code(3.0), 3.0 + CODE_TTL_S) is None, "it is too old"
     assert session.accepts(f"Bearer {secret}")
     for wrong in ("", "Bearer ", secret, f"bearer {secret}", f"Bearer {secret}, Bearer x", "Bearer \udcff"):
         assert not session.accepts(wrong)

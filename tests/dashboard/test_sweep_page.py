@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from taskd.client.answers import decode_result
+from taskd.client.responses import decode_result
 from taskd.client.result_table import failure_lines
 from tests.dashboard.conftest import Visitor, made_up
 from tests.dashboard.made_up_sweeps import SWEEPS

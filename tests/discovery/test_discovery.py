@@ -13,8 +13,8 @@ import ifaddr
 import pytest
 
 from taskd import discovery as discovery_module
-from taskd.cli.commands.doctor_machine import LISTEN_S
-from taskd.discovery import Discovery, hears_schedulers, lan_addresses, may_dial, networks
+from taskd.cli.commands.doctor_machine import MDNS_LISTEN_S
+from taskd.discovery import Discovery, can_dial, detect_schedulers, lan_addresses, networks
 from taskd.protocol.messages import NodeInfo
 from tests.transport.peers import WAIT_S
 
@@ -77,8 +77,8 @@ def test_public_addresses_are_dialled_in_our_own_network_only(address: str, is_d
     """Many a university has public addresses on its LANs. Anybody can announce any address, so that without this a LAN
     of daemons would knock wherever somebody likes."""
     campus = adapter("eth0", "131.159.0.5")
-    assert may_dial(address, networks(["131.159.0.5"], [LOOPBACK, campus])) == is_dialled
-    assert may_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), "where we are alone"
+    assert can_dial(address, networks(["131.159.0.5"], [LOOPBACK, campus])) == is_dialled
+    assert can_dial("127.0.0.1", networks(["127.0.0.1"], [LOOPBACK, campus])), "where we are alone"
 
 
 class Listener:
@@ -92,7 +92,7 @@ class Listener:
         self.address_book: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
         self.removed: asyncio.Queue[int] = asyncio.Queue()
 
-    def add_stranger(self, address: str, cluster: str = "") -> None:
+    def add_foreign_node(self, address: str, cluster: str = "") -> None:
         if cluster:
             self.strangers.put_nowait(cluster)
 
@@ -151,15 +151,16 @@ async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
 
 async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
     async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(7711), "0123456789abcdef", Log()):
-        assert await asyncio.to_thread(hears_schedulers, ["127.0.0.1"], LISTEN_S)
+        assert await asyncio.to_thread(detect_schedulers, ["127.0.0.1"], MDNS_LISTEN_S)
 
 
 async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     """The mDNS library asks for 14 s after its start only: a link that comes up later would change nothing. Each round
     tells anew what is known."""
-    monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
-    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
-    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.2)  # A round sends its first query after up to 0.12 s.
+    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)
+    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 1e9)
+    # A round sends its first query after up to 0.12 s.
+    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.2)
     fingerprint = "00000000000000bb"
     heard, log = Listener(), Log()
     async with (
@@ -173,9 +174,9 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
 
 async def test_a_worker_that_stalls_during_startup_still_discovers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second round of queries is due before the mDNS library has set up its sockets."""
-    monkeypatch.setattr(discovery_module, "GUARD_S", 0.0)
-    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", math.nan)  # No count exceeds it.
-    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.0)
+    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", math.nan)  # No count exceeds it.
+    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
     fingerprint = "00000000000000ee"
     heard, log = Listener(), Log()
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
@@ -266,9 +267,9 @@ async def test_a_cluster_with_our_key_and_another_name_is_not_dialled() -> None:
 async def test_ignored_addresses_are_logged_once_and_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch, logged_max: int, expected: int
 ) -> None:
-    monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
-    monkeypatch.setattr(discovery_module, "HEARD_PER_S_MAX", 1e9)
-    monkeypatch.setattr(discovery_module, "ASK_ALONE_S", 0.0)
+    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)
+    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 1e9)
+    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
     monkeypatch.setattr(discovery_module, "IGNORED_LOGGED_MAX", logged_max)
     fingerprint = "00000000000000dd"
     campus = Listener(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))

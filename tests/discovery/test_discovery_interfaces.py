@@ -35,7 +35,7 @@ def has_leader():
     print("listening")
     return False
 
-discovery.GUARD_S = discovery.RESCAN_S = 0.2
+discovery.FLOOD_CHECK_S = discovery.RESCAN_S = 0.2
 number = int(sys.argv[1])
 node = NodeInfo(number, "node", (sys.argv[2],), bytes([number]) * 16, 1, "1.0")
 log = lambda *words, **fields: print(*words, fields)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from taskd.core.tasks.arrays import entry_id, is_array
+from taskd.core.tasks.arrays import array_task_id, is_array
 from taskd.core.tasks.spec import Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow, id_text
@@ -160,7 +160,7 @@ class History:
             Submission(f"{tag}-{{#}}", node.home.name, now, now, id_text(array), answer["durability"])
         )
         self.submissions += [
-            Submission(f"{tag}-{number}", node.home.name, now, now, id_text(entry_id(array, number)))
+            Submission(f"{tag}-{number}", node.home.name, now, now, id_text(array_task_id(array, number)))
             for number in range(1, count + 1)
         ]
         return id_text(array)
@@ -226,11 +226,13 @@ class History:
             report.missing.append(f"{task_id}: in {len(there)} of {len(copies)} stores")
         unfinished = [copy for copy in there if not copy.state.is_final]
         if unfinished:
-            report.unfinished.append(f"{task_id}: {[copy.state.word for copy in there]} {unfinished[0].attempts}")
+            report.unfinished.append(
+                f"{task_id}: {[copy.state.display_name for copy in there]} {unfinished[0].attempts}"
+            )
         elif len({copy.decision for copy in there}) > 1:
             report.unequal.append(f"{task_id}: {[copy.decision for copy in there]}")
         elif there[0].state is not TaskState.SUCCEEDED:
-            report.wrong.append(f"{task_id}: {there[0].state.word} {there[0].attempts}")
+            report.wrong.append(f"{task_id}: {there[0].state.display_name} {there[0].attempts}")
         elif is_array(UUID(task_id).bytes):
             return  # It does not run itself.
         else:

@@ -25,7 +25,7 @@ def machines() -> Iterator[tuple[Daemon, Daemon]]:
             keys = load_keys(cluster.key)
             assert keys is not None
             cluster.key = directory / "worker.key"
-            keys.of_workers().save(cluster.key)
+            keys.for_workers().save(cluster.key)
             second = cluster.add("second", "worker", "--join", address, env=NO_MDNS).start()
             cluster.wait_for_workers(2)
             yield first, second

@@ -98,9 +98,9 @@ runpy.run_module("taskd", run_name="__main__")
 
 def test_a_certificate_that_expires_soon(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def issue(days: int) -> str:
-        monkeypatch.setattr(https, "_VALID", timedelta(days=days))
+        monkeypatch.setattr(https, "_CERTIFICATE_LIFETIME", timedelta(days=days))
         (tmp_path / https.CERTIFICATE_NAME).unlink(missing_ok=True)
-        return https.fingerprint_of(https.own_certificate(tmp_path)[0])
+        return https.certificate_fingerprint(https.ensure_self_signed_certificate(tmp_path)[0])
 
     port = free_port()
     issue(13)
@@ -117,12 +117,12 @@ def test_a_certificate_that_expires_soon(fresh: Cluster, tmp_path: Path, monkeyp
 
 def test_a_certificate_that_is_not_valid_now(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def issue(in_days: int) -> str:
-        monkeypatch.setattr(https, "_VALID", timedelta(days=30))
+        monkeypatch.setattr(https, "_CERTIFICATE_LIFETIME", timedelta(days=30))
         monkeypatch.setattr(
             https, "datetime", SimpleNamespace(now=lambda zone: datetime.now(zone) + timedelta(in_days))
         )
         (tmp_path / https.CERTIFICATE_NAME).unlink(missing_ok=True)
-        return https.fingerprint_of(https.own_certificate(tmp_path)[0])
+        return https.certificate_fingerprint(https.ensure_self_signed_certificate(tmp_path)[0])
 
     port = free_port()
     valid = issue(0)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.cli.commands.doctor_machine import NOTE, _state
+from taskd.cli.commands.doctor_machine import NOTE, _check_state_dir
 from taskd.config.settings import Config, NodeSection
 from tests.support.cluster import Cluster, Daemon
 
@@ -51,7 +51,7 @@ def test_another_name_is_refused_for_each_role_and_nothing_changes(
         assert refused.returncode == 2
         assert "belongs to the cluster 'default', not to 'lab'" in refused.stderr
     assert changed_at(head.home) == before
-    assert _state(Config(node=NodeSection(state_dir=str(head.home), cluster="lab"))).level == NOTE
+    assert _check_state_dir(Config(node=NodeSection(state_dir=str(head.home), cluster="lab"))).level == NOTE
     head.start(env={"TASKD_NODE_CLUSTER": "default"})
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, Client
-from taskd.client.arrays import entry_id
+from taskd.client.arrays import array_task_id
 from taskd.worker.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
 from tests.support.copies import new_control_group
@@ -259,7 +259,7 @@ def test_a_repair_counts_for_an_entry_whose_last_retry_ended_before_its_turn(fre
     with Client(resume=True, queue="long") as client:
         sweep = client.array(["sh", "-c", "touch state lock; exit 1"], numbers="1-3", max_concurrent=1)
         sweep.wait()
-        last = entry_id(sweep.id, 3)
+        last = array_task_id(sweep.id, 3)
         assert taskd(["queue", "pause", "long"]) == 0
         cancelled = sweep.retry()
         cancelled.cancel()
@@ -376,7 +376,7 @@ def test_no_crash_leaves_a_program_paused(fresh: Cluster, victim: str) -> None:
             "test -e big && exit; exec 3> big; yes | head -c 100M >&3; echo $$; exec sleep 600"
         )
         pid = int(eventually(lambda: task.info().started and task.output()))
-        eventually(lambda: process_tree.stands_still(pid), 60)
+        eventually(lambda: process_tree.is_stopped(pid), 60)
         os.kill(process_tree.parent_of(pid) if victim == "shim" else supervisor_pid(worker.home), signal.SIGKILL)
         assert (end_of(task).is_success, process_tree.is_running(pid)) == (True, False)
 

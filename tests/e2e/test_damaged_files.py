@@ -18,7 +18,7 @@ import taskd
 from taskd.cli.main import run as command_line
 from taskd.client import ApiError, Client, TaskFailed
 from taskd.daemon.worker.unpacked_data import KEPT_BYTES_MAX
-from taskd.worker.supervisor.shim.checked_copy import QUICK_NAMES_MAX, RECORD
+from taskd.worker.supervisor.shim.checked_copy import ALWAYS_VERIFIED_NAMES_MAX, RECORD
 from tests.support.cluster import Daemon, eventually
 from tests.support.replicas import Replicas, replicas
 
@@ -195,7 +195,7 @@ def test_unpacked_data_that_differs_is_unpacked_again(client: Client, how: Calla
 
 
 def test_data_with_many_files_is_checked_once_a_minute(client: Client) -> None:
-    for number in range(QUICK_NAMES_MAX):
+    for number in range(ALWAYS_VERIFIED_NAMES_MAX):
         Path(f"set/{number}").touch()
     path = Path(output_of(client, "chmod u+w set/; realpath set/b", data=["set"]))
     path.unlink()

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd.cli.commands import doctor_tasks, doctor_trial
+from taskd.cli.commands import doctor_smoke_test, doctor_tasks
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK
-from taskd.cli.commands.doctor_tasks import run_tasks
-from taskd.cli.session import Session, as_answer
+from taskd.cli.commands.doctor_tasks import run_file_tests
+from taskd.cli.session import Session, parse_response
 from taskd.schema.cluster import NodeView
 from tests.support.cluster import Cluster, cluster, eventually, supervisor_pid
 
@@ -25,12 +25,12 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def nodes(lab: Cluster) -> list[NodeView]:
-    return as_answer(lab.head.ok("GET", "/v1/nodes")["nodes"], list[NodeView])
+    return parse_response(lab.head.ok("GET", "/v1/nodes")["nodes"], list[NodeView])
 
 
 def findings(lab: Cluster) -> dict[str, str]:
     with Session(str(lab.head.socket)) as session:
-        return {finding.level: finding.text for finding in run_tasks(session, nodes(lab))}
+        return {finding.level: finding.text for finding in run_file_tests(session, nodes(lab))}
 
 
 def unfinished(lab: Cluster) -> list[str]:
@@ -46,11 +46,11 @@ def test_a_task_runs_on_each_worker_and_does_not_become_last(lab: Cluster) -> No
 
 def test_without_workers_nothing_is_run(lab: Cluster) -> None:
     with Session(str(lab.head.socket)) as session:
-        assert run_tasks(session, [node for node in nodes(lab) if "worker" not in node.roles]) == []
+        assert run_file_tests(session, [node for node in nodes(lab) if "worker" not in node.roles]) == []
 
 
 def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor_trial, "WAIT_S", 0.1)
+    monkeypatch.setattr(doctor_smoke_test, "POLL_INTERVAL_S", 0.1)
     (long,) = lab.head.submit({"argv": ["sleep", "600"], "constraints": ["node=worker1"]})
     eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{long}")["state"] == "running")
     found = findings(lab)
@@ -61,7 +61,7 @@ def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_failure_names_the_worker_and_is_not_in_the_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor_tasks, "RETURNED", "nowhere/returned.bin")
+    monkeypatch.setattr(doctor_tasks, "RETURNED_FILE", "nowhere/returned.bin")
     text = findings(lab)[FAIL]
     assert text.startswith("worker1, worker2: a test task failed: exit code")
     assert "nowhere/returned.bin" in text

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.api.server.https import own_certificate
+from taskd.api.server.https import ensure_self_signed_certificate
 from taskd.api.server.tokens import TokenFile
 from tests.support.asking import asking_files
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
@@ -50,7 +50,7 @@ def disk(tmp_path: Path) -> Path:
         (files / name).chmod(0o600)
     (files / "code/shop.py").write_text("import taskd\n@taskd.task('confirm')\ndef confirm(): ...")
     (files / "taskd.toml").write_text(SETTINGS.format(disk=tmp_path / "disk"))
-    own_certificate(files)
+    ensure_self_signed_certificate(files)
     (tmp_path / "disk").symlink_to(files)
     return tmp_path / "disk"
 
@@ -88,7 +88,7 @@ def status_over_https(port: int, token: str) -> int:
 
 
 def test_no_daemon_is_lost_and_unrelated_tasks_run(fresh: Cluster, disk: Path) -> None:
-    token = TokenFile(disk / "tokens.json").make("laptop", "root", "admin", time.time(), 0)
+    token = TokenFile(disk / "tokens.json").create("laptop", "root", "admin", time.time(), 0)
     address, port = f"127.0.0.1:{free_port()}", free_port()
     https = {"TASKD_API_LISTEN": f"127.0.0.1:{port}"}  # The worker keeps trying to get this port.
     head = add(fresh, disk, "head", "scheduler", "--listen", address, **https).start()

@@ -21,8 +21,8 @@ import pytest
 
 from taskd import Client
 from taskd.client import Handle
-from taskd.client.interactive.copying import copy_process
 from taskd.client.interactive.opening import StreamRefused, open_stream
+from taskd.client.interactive.relay import relay_process
 from taskd.client.transport import Transport
 from taskd.transport.keyring import load_keys
 from taskd.util.ipc.stream_frames import FrameKind
@@ -136,7 +136,7 @@ def test_frames_that_cannot_be_read_do_not_end_the_task(lab: Replicas, running: 
         stream = open_stream(transport, running.id, kind="terminal", name="a", argv=["sh", "-c", "read a; exit 9"])
         stream.end.send(FrameKind.RESIZE, b"[" * 200_000)
         stream.end.send(FrameKind.DATA, b"\n")
-        assert copy_process(stream, None, lambda kind, data: None) == 9
+        assert relay_process(stream, None, lambda kind, data: None) == 9
         with pytest.raises(StreamRefused):
             open_stream(transport, running.id, kind="nothing")
 
@@ -292,7 +292,7 @@ def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
 
 
 def test_a_worker_key_enters_only_tasks_that_were_submitted_with_one(lab: Replicas, running: Handle, tmp_path: Path):
-    load_keys(lab.key).of_workers().save(tmp_path / "worker.key")
+    load_keys(lab.key).for_workers().save(tmp_path / "worker.key")
     join = [word for address in lab.addresses for word in ("--join", address)]
     thief = Daemon(
         tmp_path / "thief", tmp_path / "worker.key", "worker", *join, env=lab.env | {"TASKD_WORKER_TYPES": "http"}

@@ -133,7 +133,7 @@ def test_a_stolen_key_is_worthless_from_the_reload_on(fresh: Cluster, commands: 
 def test_the_key_of_another_cluster_is_not_taken_by_mistake(fresh: Cluster) -> None:
     head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{free_port()}", env=ALONE).start()
     foreign = SchedulerKey.generate()
-    Keys(foreign).followed_by(SchedulerKey.generate(), None).save(fresh.key, force=True)
+    Keys(foreign).rotated_to(SchedulerKey.generate(), None).save(fresh.key, force=True)
     reload(head, "has the key of another cluster")
     assert head.ok("GET", "/v1/cluster")["health"] != "down"
 

@@ -123,10 +123,10 @@ def test_a_token_must_allow_an_upload_until_its_end(made: Cluster, tmp_path: Pat
         tokens.revoke("brief")
         connection.write(PART)
 
-    reader = connect("reader", tokens.make("reader", "bob", "read-only", time.time(), 0.0))
+    reader = connect("reader", tokens.create("reader", "bob", "read-only", time.time(), 0.0))
     with reader, pytest.raises(ApiError, match="may only read"):
         reader.request(upload(len(PART), must_not_send))
-    brief = connect("brief", tokens.make("brief", "bob", "user", time.time(), 0.0))
+    brief = connect("brief", tokens.create("brief", "bob", "user", time.time(), 0.0))
     with brief, pytest.raises(ApiError, match="revoked"):
         brief.request(upload(len(PART), revoke_and_send))
     eventually(lambda: not partial_uploads(made))
@@ -146,7 +146,7 @@ def test_an_upload_fails_with_a_reason_when_the_leaders_file_process_ends(made: 
 def test_a_large_input_arrives_and_a_large_result_returns(
     made: Cluster, remote: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.client.files.archives.CHECKED_BYTES", LARGE_BYTES)
+    monkeypatch.setattr("taskd.client.files.archives.PRECHECK_BYTES_MIN", LARGE_BYTES)
     content = os.urandom(LARGE_BYTES)
     with Client(access=access_of(made.daemons[1])) as client:
         task = client.submit_command("cat > copy", input=content, fetch=["copy"])

@@ -48,7 +48,7 @@ Tree = dict[str, list[Any]]
 def client(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A client that divides even tiny directories, and remembers the name of each part at once."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(parts, "WHOLE_BYTES_MAX", 0)
+    monkeypatch.setattr(parts, "UNSPLIT_BYTES_MAX", 0)
     monkeypatch.setattr(parts, "LARGE_BYTES", 8000)
     monkeypatch.setattr(archives, "LARGE_BYTES", 0)
     monkeypatch.setattr(archives, "RACY_NS", 20_000_000)

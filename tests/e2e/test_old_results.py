@@ -14,7 +14,7 @@ import apsw
 import pytest
 
 from taskd.client import Client
-from taskd.core.tasks.arrays import is_entry, number_of
+from taskd.core.tasks.arrays import array_index_of, is_array_task
 from tests.support.cluster import Daemon, eventually
 from tests.support.https_cluster import access_of, https_cluster
 from tests.support.replicas import Replicas, store_of
@@ -175,7 +175,7 @@ def test_a_task_waits_for_entries_that_a_scheduler_has_not_passed_on_yet(start: 
     eventually(lambda: second.ok("GET", "/v1/tasks/step")["state"] == "queued")
     second.stop()
     with closing(apsw.Connection(str(store_of(first)))) as database:
-        database.create_scalar_function("has_arrived", lambda task: not is_entry(task) or number_of(task) < 7)
+        database.create_scalar_function("has_arrived", lambda task: not is_array_task(task) or array_index_of(task) < 7)
         database.execute("ATTACH ? AS other", (str(store_of(second)),))
         database.execute("INSERT INTO tasks SELECT * FROM other.tasks WHERE has_arrived(id)")
         database.execute("INSERT OR REPLACE INTO meta VALUES ('unreplicated', x'01')")

@@ -112,13 +112,13 @@ def test_the_doctor_runs_no_task_with_a_read_only_token(taskd: Taskd, home: Path
     ran = taskd("doctor", "--json", "--access", str(path))
     taskd("token", "revoke", "watcher", "--config", str(home / "taskd.toml"))
     assert ran.returncode == 0
-    assert [found["level"] for found in json.loads(ran.stdout) if found["what"] == "tasks"] == ["note"]
+    assert [found["level"] for found in json.loads(ran.stdout) if found["subject"] == "tasks"] == ["note"]
 
 
 def test_the_doctor_reports_what_a_remote_client_can_check(taskd: Taskd, access: Path) -> None:
     ran = taskd("doctor", "--json", "--access", str(access))
     assert ran.returncode == 0, ran.stderr
-    found = {item["what"]: item["level"] for item in json.loads(ran.stdout)}
+    found = {item["subject"]: item["level"] for item in json.loads(ran.stdout)}
     assert found == dict.fromkeys(("daemon", "leader", "workers", "tasks", "keys"), "ok")
     wrong = taskd("doctor", "--state-dir", "/tmp", "--access", str(access))
     assert (wrong.returncode, "on this machine" in wrong.stderr) == (2, True)
@@ -281,7 +281,7 @@ def test_a_client_does_not_wait_for_another_certificate(script: str, taskd: Task
     repeated: list[TaskdError] = []
     with Client(access=access) as client:
         client.transport.expect_daemon()
-        client.transport.on_trouble = repeated.append
+        client.transport.on_retry = repeated.append
         with pytest.raises(NoDaemon, match="certificate"):
             client.cluster()
     assert len(repeated) == 1

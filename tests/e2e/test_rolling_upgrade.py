@@ -12,7 +12,7 @@ import pytest
 
 from taskd.protocol.messages import PROTOCOL_VERSION
 from taskd.scheduler.election.election import JOIN_S
-from taskd.scheduler.election.other_versions import REFUSAL_VALID_S
+from taskd.scheduler.election.other_versions import REJECTION_VALID_S
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
 from tests.support.problems import assert_healthy, assert_in_status, assert_shown, problems_of
 
@@ -73,7 +73,7 @@ def assert_keeps_waiting(daemon: Daemon, leader: Daemon, words: str) -> None:
     before = terms_led(daemon)
     assert_in_status(daemon, words)
     assert "taskd node upgrade" in problems_of(daemon, "no_leader")[0]["advice"]
-    leader.wait(leader.submit({"argv": ["sleep", str(2 * REFUSAL_VALID_S)]}))
+    leader.wait(leader.submit({"argv": ["sleep", str(2 * REJECTION_VALID_S)]}))
     assert terms_led(daemon) == before
 
 

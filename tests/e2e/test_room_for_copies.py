@@ -35,7 +35,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         keys = load_keys(made.key)
         assert keys is not None
         made.key = tmp_path / "worker.key"
-        keys.of_workers().save(made.key)
+        keys.for_workers().save(made.key)
         made.add_worker(1, host=0).start()
         monkeypatch.setenv("TASKD_SOCKET", str(made.schedulers[1].socket))
         with ThreadPoolExecutor() as pool:  # The start of a file process can take many of these minutes.

@@ -8,7 +8,7 @@ from pathlib import Path
 from uuid import UUID
 
 from taskd import Client
-from taskd.api.server.https import fingerprint_of, own_certificate
+from taskd.api.server.https import certificate_fingerprint, ensure_self_signed_certificate
 from taskd.api.server.tokens import TokenFile
 from taskd.util.system.private_files import save_private
 from tests.support.cluster import cluster, eventually, free_port
@@ -48,8 +48,8 @@ def test_a_schedule_of_every_second_runs_each_time_once_whoever_leads(tmp_path: 
 def test_a_schedule_is_paused_when_its_token_is_revoked_on_another_node(tmp_path: Path) -> None:
     port = free_port()
     tokens = TokenFile(tmp_path / "tokens-of-the-worker.json")
-    secret = tokens.make("laptop", "ana", "user", time.time(), 0.0)
-    fingerprint = fingerprint_of(own_certificate(tmp_path)[0])
+    secret = tokens.create("laptop", "ana", "user", time.time(), 0.0)
+    fingerprint = certificate_fingerprint(ensure_self_signed_certificate(tmp_path)[0])
     access = f'url = "https://127.0.0.1:{port}"\ntoken = "{secret}"\nfingerprint = "{fingerprint}"'
     save_private(tmp_path / "access", access, force=False)
     settings = {"TASKD_API_LISTEN": f"127.0.0.1:{port}", "TASKD_API_TOKENS_FILE": str(tokens.path)}

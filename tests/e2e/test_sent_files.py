@@ -263,7 +263,7 @@ def test_ctrl_c_ends_the_sending_of_files(shared: Cluster, here: Path, monkeypat
         if signals:
             signal.raise_signal(signals.pop())
 
-    monkeypatch.setattr("taskd.cli.sending.show_bytes", show_bytes)
+    monkeypatch.setattr("taskd.cli.sending.show_transfer_progress", show_bytes)
     command = ["run", "--socket", str(shared.head.socket), "--name", "interrupted", "--send", "data", "--", "true"]
     assert taskd(command) == INTERRUPTED
     with Client(shared.head.socket) as client:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import pytest
 
-from taskd.worker.runner.http import AFTER_IDS_MAX, ONLY_ACCEPTED
+from taskd.worker.runner.http import ACCEPTED_WARNING, AFTER_IDS_MAX
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
 from tests.support.echo_service import EchoService
 
@@ -124,7 +124,7 @@ def test_an_http_task_cannot_forge_the_context(made: Cluster, header: str) -> No
 def test_a_202_succeeds_with_a_warning(made: Cluster, shop: EchoService) -> None:
     shop.status = 202
     result = run(made)
-    assert (result["state"], result["warnings"]) == ("succeeded", [ONLY_ACCEPTED])
+    assert (result["state"], result["warnings"]) == ("succeeded", [ACCEPTED_WARNING])
 
 
 @pytest.mark.parametrize(

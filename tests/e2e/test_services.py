@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from taskd.cli.exit_codes import text_of
-from taskd.client.answers import decode_result
+from taskd.cli.exit_codes import outcome_text
+from taskd.client.responses import decode_result
 from taskd.worker.runner.http import FINISHED_LATE
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
 from tests.support.echo_service import EchoService
@@ -155,7 +155,7 @@ def test_a_call_without_an_answer_says_that_the_service_may_still_be_working(
     service.status = 0
     result = run(made, timeout=0.1, grace=0.1)
     assert (result["state"], result["signal"]) == ("timed_out", None)
-    assert "the service may still be working" in text_of(result)
+    assert "the service may still be working" in outcome_text(result)
     assert "the service may still be working" in str(decode_result(json.dumps(result).encode()).exception())
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from taskd.client import ApiError, Client
 from taskd.client.files import archives
-from taskd.files.eviction import free_bytes_wanted
+from taskd.files.eviction import target_free_bytes
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_processes import file_process
 from tests.support.https_cluster import access_of, https_cluster
@@ -121,7 +121,7 @@ def _in_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_caches_go_first_and_then_the_results_of_the_owner_who_has_most(tmp_path: Path, options: str) -> None:
     with two_users(tmp_path, options) as lab:
         total_bytes = shutil.disk_usage(lab.disk).total
-        threshold = free_bytes_wanted(total_bytes)
+        threshold = target_free_bytes(total_bytes)
         if not options:
             lab.leave_free(total_bytes * 9 // 100)
         night = lab.ana.submit_command(NIGHT)
@@ -292,7 +292,7 @@ def test_kept_directories_give_way_to_the_store_of_the_same_node(tmp_path: Path)
 
 
 def test_an_upload_that_is_only_announced_deletes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archives, "CHECKED_BYTES", MIB)
+    monkeypatch.setattr(archives, "PRECHECK_BYTES_MIN", MIB)
     with both_roles(tmp_path, TASKD_NODE_FILES_MAX="1GiB") as (_, client):
         Path("sent").write_bytes(os.urandom(70 * MIB))
         client.submit_command("true", send=["sent"], delay=3600)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
-from taskd.client.answers import Result
+from taskd.client.responses import Result
 from tests.faults.fault import Fault, MayFail
 from tests.faults.lab import RESTART_S, SLOTS, WORKER, Json, Lab, repeating
 from tests.faults.sweeps import POLL_S, Sweep, Work, install_software, new_inputs

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from taskd.client import Client
-from taskd.client.answers import Result
+from taskd.client.responses import Result
 from taskd.errors import TaskdError
 from taskd.files.archive import INLINE_BYTES_MAX
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab

@@ -16,7 +16,7 @@ from taskd.files import archive
 from taskd.files.archive import HashingWriter, read_headers
 from taskd.files.new_tree import NewTree
 from taskd.files.patterns import matches
-from taskd.files.results import ResultSearch, SentTree, pack_results, state_of
+from taskd.files.results import ResultSearch, SentTree, file_state, pack_results
 from taskd.files.tar import Header
 from taskd.files.writing import replace_file
 from tests.support.packing import write_paths
@@ -176,7 +176,7 @@ def results(directory, *patterns, skip=None):
 
 def test_results_are_the_new_files_that_match(here):
     fill(here, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
-    before = {name: state_of((here / name).stat()) for name in ("sent", "changed")}
+    before = {name: file_state((here / name).stat()) for name in ("sent", "changed")}
     (here / "changed").write_text("2")
     assert results(here, "sent", "changed", "out/", skip=before) == ({"changed": b"2", "out/new": b"22"}, [])
 
@@ -331,7 +331,7 @@ def test_devices_owners_and_special_bits_are_dropped(here, here_fd):
 def test_archives_that_promise_too_much_are_refused_at_once(monkeypatch):
     huge = hostile("good", size=1).getvalue()[:1024] + hostile("huge", size=1 << 40).getvalue()
     long_name = hostile("name", size=8192, type=tarfile.GNUTYPE_LONGNAME).getvalue()[:512]
-    monkeypatch.setattr(archive, "NAMES_MAX", 3)
+    monkeypatch.setattr(archive, "MEMBERS_MAX", 3)
     for evil in (
         io.BytesIO(huge),  # a terabyte that is not in the archive
         hostile("good", "sparse", size=0, type=tarfile.GNUTYPE_SPARSE),
@@ -348,7 +348,7 @@ def test_archives_that_promise_too_much_are_refused_at_once(monkeypatch):
 
 
 def test_directories_that_an_archive_only_implies_are_bounded_too(monkeypatch):
-    monkeypatch.setattr(archive, "IMPLIED_MAX", 9)
+    monkeypatch.setattr(archive, "IMPLIED_DIRECTORIES_MAX", 9)
     for evil in (hostile("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1), hostile("d/" * 201 + "file", size=1)):
         with pytest.raises(ProtocolError):
             list(read_headers(evil))

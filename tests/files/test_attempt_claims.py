@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.core.tasks.spec import Attempt, FilesSpec, Outcome, Record, TaskSpec, TaskState, encode
 from taskd.files.keys import task_key
-from taskd.files.upload import COPY_HEADER
+from taskd.files.upload import SNAPSHOT_HEADER
 from taskd.protocol.messages import AttemptKey, TaskRow, Term
 from tests.support.file_nodes import KEY, SECRET, Node, named
 from tests.support.store_samples import task_row
@@ -25,7 +25,7 @@ SPEC = TaskSpec("command", files=FilesSpec(resume=True), origin="scheduler")
 ROW = task_row(1, TaskState.RUNNING, spec=encode(SPEC), record=encode(Record([ATTEMPT])))
 OF_WORKER = replace(ROW, spec=encode(replace(SPEC, origin="worker")))
 ATTEMPT_KEY = ATTEMPT.key(ROW.id)
-RESULT = CopyId(ROW.id.hex(), ATTEMPT_KEY.fence, 0)
+RESULT = SnapshotId(ROW.id.hex(), ATTEMPT_KEY.fence, 0)
 
 Nodes = tuple[Node, Node]
 
@@ -40,11 +40,11 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         node.stop()
 
 
-def put(nodes: Nodes, size: int, row: TaskRow, key: AttemptKey | None = ATTEMPT_KEY, copy: CopyId = RESULT) -> int:
+def put(nodes: Nodes, size: int, row: TaskRow, key: AttemptKey | None = ATTEMPT_KEY, copy: SnapshotId = RESULT) -> int:
     """The status of an upload, while the leader has this row."""
     leader, worker = nodes
     content = os.urandom(size)
-    headers = {"Authorization": f"Bearer {task_key(SECRET, ROW.owner, 'scheduler', key)}", COPY_HEADER: copy.text}
+    headers = {"Authorization": f"Bearer {task_key(SECRET, ROW.owner, 'scheduler', key)}", SNAPSHOT_HEADER: copy.text}
     with ThreadPoolExecutor() as pool:
         answer = pool.submit(worker.ask, "PUT", named(content), content, at=None, **headers)
         if key is not None:

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
     EXPIRED_UTC,
-    FILE_BYTES,
+    FILE_OVERHEAD_BYTES,
     SENDER_SUFFIX,
     SPARE_UTC,
-    UNNAMED_S,
+    UNREFERENCED_TTL_S,
     ArchiveStore,
     Sender,
     Upload,
@@ -47,15 +47,15 @@ def add(store: ArchiveStore, content: bytes, *, source: str = "", is_result: boo
     arrival = store.receive(named(content), len(content), sender=Sender(machine=source), is_result=is_result)
     try:
         arrival.write(content)
-        arrival.keep()
+        arrival.commit()
     finally:
-        arrival.drop()
-        store.end(arrival)
+        arrival.close()
+        store.finish_upload(arrival)
     return named(content)
 
 
 def content(number: int, mib: int = 1) -> bytes:
-    return bytes([number]) * (mib * MIB - FILE_BYTES)
+    return bytes([number]) * (mib * MIB - FILE_OVERHEAD_BYTES)
 
 
 def test_bytes_that_do_not_match_the_name_are_not_kept(tmp_path: Path) -> None:
@@ -63,8 +63,8 @@ def test_bytes_that_do_not_match_the_name_are_not_kept(tmp_path: Path) -> None:
     arrival = store.receive(named(b"good"), 4)
     arrival.write(b"evil")
     with pytest.raises(Conflict):
-        arrival.keep()
-    arrival.drop()
+        arrival.commit()
+    arrival.close()
     assert list((tmp_path / "files").iterdir()) == []
 
 
@@ -145,7 +145,7 @@ def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
     arrival.write(b"x")
     opened(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []
-    arrival.drop()
+    arrival.close()
 
 
 def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,7 +155,7 @@ def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeyp
     assert store.renew(used)
     assert not store.renew(named(b"something else"))
     assert not store.expired()
-    monkeypatch.setattr(time, "time", lambda: now + UNNAMED_S + 10)
+    monkeypatch.setattr(time, "time", lambda: now + UNREFERENCED_TTL_S + 10)
     assert list(store.expired()) == [sent]
     monkeypatch.setattr(time, "time", lambda: now + DAY_S + 10)
     assert set(store.expired()) == {sent, used, result}
@@ -177,39 +177,39 @@ def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None
     store = opened(tmp_path)
     with ExitStack() as stack:
         for number, (user, mib) in enumerate((("ana", 4), ("bob", 10))):
-            stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_BYTES, sender=Sender(user)).drop)
+            stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_OVERHEAD_BYTES, sender=Sender(user)).close)
         owners = [OwnerFiles("bob", 10 * MIB, 12 * MIB), OwnerFiles("ana", 4 * MIB, 7 * MIB)]
         assert store.usage() == FileStore(14 * MIB, 20 * MIB, owners)
         with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd clean"):
-            store.receive("2" * 64, 2 * MIB - FILE_BYTES + 1, sender=Sender("bob"))
-        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_BYTES, sender=Sender("bob")).drop)
+            store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES + 1, sender=Sender("bob"))
+        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_OVERHEAD_BYTES, sender=Sender("bob")).close)
 
 
 def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> None:
     store = opened(tmp_path)
     with ExitStack() as stack:
-        stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).drop)
+        stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).close)
         with pytest.raises(DiskFull, match="the share of bob"):
             store.receive("1" * 64, MIB, sender=Sender("bob", machine="lab2"))
-        stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).drop)
+        stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).close)
 
 
 def test_the_default_size_is_a_quarter_of_the_disk(tmp_path: Path) -> None:
     store = ArchiveStore(tmp_path / "files", Config())
     assert store.bytes_max == shutil.disk_usage(tmp_path).total // 4
     with pytest.raises(TooLarge, match=rf"is {store.bytes_max >> 20} MiB \(a quarter of its disk\)"):
-        store.check_room(store.bytes_max, Sender("ada"))
+        store.check_space(store.bytes_max, Sender("ada"))
 
 
 def add_for_copy(store: ArchiveStore, chain: str, number: int, size_mib: int) -> str:
     """Store an archive of a task with `resume`. Number 0 is its result."""
     content = os.urandom(size_mib * MIB)
-    sender = Sender("ana", copy=CopyId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
+    sender = Sender("ana", snapshot=SnapshotId(chain * 32, f"1.1.1.1.1.{chain * 32}", number).text)
     arrival = store.receive(named(content), len(content), sender=sender, is_result=True)
     arrival.write(content)
-    arrival.keep()
-    arrival.drop()
-    store.end(arrival)
+    arrival.commit()
+    arrival.close()
+    store.finish_upload(arrival)
     return named(content)
 
 
@@ -245,7 +245,7 @@ async def test_unreferenced_copies_go_before_old_results_but_spare_copies_stay(t
     store.renew(unreferenced, EXPIRED_UTC)
     store.renew(spare, SPARE_UTC)
     await StoreEvictor(store).refresh()
-    store.receive(named(b"new"), 4 * MIB).drop()
+    store.receive(named(b"new"), 4 * MIB).close()
     assert {name for name, _, _ in store.all()} == {spare, newest}
     assert store.path(result).exists()
 
@@ -264,7 +264,7 @@ def test_an_archive_that_is_used_just_as_it_is_retired_stays_safe(
 
     monkeypatch.setattr(Path, "rename", renew_and_rename)
     store.retire(name, "results", 100.0)
-    assert not store.is_old(name)
+    assert not store.is_evictable(name)
     assert not store.expired()
     assert store.sender(name) == Sender(machine="lab1")
 

@@ -11,8 +11,15 @@ from pathlib import Path
 import pytest
 
 from taskd.errors import InvalidRequest
-from taskd.files.patterns import expand_braces, for_any_entry, from_root, matches, may_contain_match, with_plain_parents
-from taskd.util.formats.placeholders import as_pattern, fill_item
+from taskd.files.patterns import (
+    expand_braces,
+    expand_hidden_parents,
+    generalize_placeholders,
+    matches,
+    may_contain_match,
+    rebase_on_root,
+)
+from taskd.util.formats.placeholders import escape_glob, fill_item
 from tests.support.package_index import fill
 
 PIECES = ["a", "b", "*", "?", "d/", "{1..3}", "{03..1..2}", "{a..c}", "{a}", "[[:digit:]]", "[![:lower:]]", ".a"]
@@ -38,7 +45,7 @@ def assert_like_bash(directory: Path, names: list[str], patterns: list[str]) -> 
         words = tuple(f"{word.rstrip('/')}/" for word in line.split("\0"))
         by_hand = [name for name in names if f"{name}/".startswith(words)]
         assert [name for name in names if matches(name, [pattern])] == by_hand, pattern
-        rooted = [from_root("x{1,2}", plain) for plain in with_plain_parents([pattern])]
+        rooted = [rebase_on_root("x{1,2}", plain) for plain in expand_hidden_parents([pattern])]
         assert [name for name in names if matches(f"x{{1,2}}/{name}", rooted)] == by_hand, pattern
         assert may_contain_match("d", [pattern]) or not any(name.startswith("d/") for name in by_hand)
 
@@ -67,7 +74,7 @@ def test_classes(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["{a,b}", "{1..3}", "a,b", "a}", "{", "a\\", "$", "[,]", "[[:lower:]]", "{1..99999}"])
 def test_an_exact_name_matches_and_a_value_matches_nothing_else(name: str) -> None:
     assert matches(name, [name])
-    pattern = fill_item("{{},log}{.x,.y}", 1, as_pattern(name))
+    pattern = fill_item("{{},log}{.x,.y}", 1, escape_glob(name))
     candidates = [f"{name}.y", "log.x", "a.x", "b.x", "1.x", ",.x"]
     assert [candidate for candidate in candidates if matches(candidate, [pattern])] == candidates[:2]
 
@@ -75,8 +82,8 @@ def test_an_exact_name_matches_and_a_value_matches_nothing_else(name: str) -> No
 @pytest.mark.parametrize("pattern", ["{}.{x,y}", "{{#},log}.x", "{1..{}}.x", "{1..3}.x"])
 def test_the_client_accepts_what_an_entry_returns(pattern: str) -> None:
     assert matches("2.x", [fill_item(pattern, 2, "2")])
-    assert matches("2.x", for_any_entry(pattern))
-    assert not matches("2.z", for_any_entry(pattern))
+    assert matches("2.x", generalize_placeholders(pattern))
+    assert not matches("2.z", generalize_placeholders(pattern))
 
 
 @pytest.mark.parametrize("patterns", [["{1..99999999999}"], ["{a,b}" * 50], ["a{1..600}", "b{1..600}"]])

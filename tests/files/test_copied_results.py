@@ -12,8 +12,8 @@ import pytest
 
 from taskd.errors import ProtocolError
 from taskd.files.archive import read_headers
-from taskd.files.copies.copied_results import CopiedResults
-from taskd.files.copies.index import DIGEST_BYTES, ChunkPlace, CopyIndex, DirectoryHistory, Pack, TreeNode
+from taskd.files.copies.index import DIGEST_BYTES, ChunkLocation, DirectoryHistory, Pack, SnapshotIndex, TreeNode
+from taskd.files.copies.snapshot_results import SnapshotResults
 from taskd.files.results import ResultSearch, SentTree, pack_results
 from tests.support.copies import CopiedTop, DirectoryStore
 
@@ -23,11 +23,11 @@ DIGEST = b"d" * DIGEST_BYTES
 
 def archive_from_copy(top: CopiedTop, script: str, start: str, patterns: list[str]) -> io.BytesIO:
     top.begin()
-    top.index.history.tops.append(bytes(top.top))
+    top.index.history.sandbox_roots.append(bytes(top.top))
     subprocess.run(["sh", "-ec", script], cwd=top.work, check=True)
     with (top.store.path / top.copy().index_name).open("rb") as index:
-        found = CopiedResults(index, start, patterns)
-    found.begin(archive := io.BytesIO())
+        found = SnapshotResults(index, start, patterns)
+    found.write_skeleton(archive := io.BytesIO())
     for name in found.packs:
         with (top.store.path / name).open("rb") as pack:
             found.fill(archive, name, pack)
@@ -61,25 +61,25 @@ def test_unchanged_sent_files_and_files_of_the_reader_are_left_out(top: CopiedTo
 @pytest.mark.parametrize(
     ("name", "pack", "chunks"),
     [
-        (b"work/../a", "a" * 64, {DIGEST: ChunkPlace(0, 5)}),
-        (b"work/a", "../tasks", {DIGEST: ChunkPlace(0, 5)}),
-        (b"work/a", "a" * 64, {DIGEST: ChunkPlace(0, 5000)}),
+        (b"work/../a", "a" * 64, {DIGEST: ChunkLocation(0, 5)}),
+        (b"work/a", "../tasks", {DIGEST: ChunkLocation(0, 5)}),
+        (b"work/a", "a" * 64, {DIGEST: ChunkLocation(0, 5000)}),
         (b"work/a", "a" * 64, {}),
     ],
 )
-def test_a_forged_index_is_refused(name: bytes, pack: str, chunks: dict[bytes, ChunkPlace]) -> None:
+def test_a_forged_index_is_refused(name: bytes, pack: str, chunks: dict[bytes, ChunkLocation]) -> None:
     nodes = {b"work": DIRECTORY, name: TreeNode(stat.S_IFREG | 0o644, 5, 0, 2, 0, DIGEST)}
-    index = msgspec.msgpack.encode(CopyIndex("", DirectoryHistory(), nodes, {pack: Pack(5, chunks)}))
+    index = msgspec.msgpack.encode(SnapshotIndex("", DirectoryHistory(), nodes, {pack: Pack(5, chunks)}))
     with pytest.raises(ProtocolError):
-        CopiedResults(io.BytesIO(index), "", ["*"]).begin(io.BytesIO())
+        SnapshotResults(io.BytesIO(index), "", ["*"]).write_skeleton(io.BytesIO())
 
 
 def test_a_pack_that_is_too_short_does_not_become_a_file_of_zeros(top: CopiedTop) -> None:
     top.begin()
     (top.work / "model").write_text("weights")
     with (top.store.path / top.copy().index_name).open("rb") as index:
-        found = CopiedResults(index, "", ["model"])
-    found.begin(archive := io.BytesIO())
+        found = SnapshotResults(index, "", ["model"])
+    found.write_skeleton(archive := io.BytesIO())
     (pack,) = found.packs
     with pytest.raises(ProtocolError):
         found.fill(archive, pack, io.BytesIO((top.store.path / pack).read_bytes()[:-1]))

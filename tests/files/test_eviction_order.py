@@ -8,8 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from taskd.files.eviction import DiskState, Rank, StoredItem, evict, free_bytes_wanted, surplus, unused
-from taskd.files.left_files import DiskUsage
+from taskd.files.eviction import (
+    DiskState,
+    Rank,
+    StoredItem,
+    reclaimable_usage,
+    select_evictions,
+    select_surplus,
+    target_free_bytes,
+)
+from taskd.files.leftover_files import DiskUsage
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 TOTAL = DiskUsage(2000, 2000)
@@ -34,7 +42,7 @@ def result(name: str, size_bytes: int, used_utc: float, *, inodes: int = 1, ran_
 
 
 def evicted(items: Sequence[StoredItem], free_bytes: int, free_inodes: int = 2000) -> list[str]:
-    return [item.name for item in evict(items, DiskState(0, TOTAL, DiskUsage(free_bytes, free_inodes)))]
+    return [item.name for item in select_evictions(items, DiskState(0, TOTAL, DiskUsage(free_bytes, free_inodes)))]
 
 
 @given(st.lists(ITEM, max_size=12), ROOMS | USAGES, st.lists(ROOMS, max_size=2))
@@ -47,22 +55,24 @@ def test_the_order(items: list[StoredItem], free: DiskUsage, needs: list[DiskUsa
         wanted = ((unit, goal[unit]) for goal in goals for unit in (0, 1))
         return {(unit, goal) for unit, goal in wanted if disk.free[unit] < goal <= disk.free[unit] + more[unit]}
 
-    while chosen := evict(items, disk, needs):
+    while chosen := select_evictions(items, disk, needs):
         freed = DiskUsage.total(item.usage for item in chosen)
         highest = max(item.rank for item in chosen)
         assert not any(item.is_in_use for item in chosen)
         assert any(goal.exceeds(disk.free) for goal in goals)
         if highest > Rank.CACHE:
             assert reached(freed), "deleting helps"
-            assert any(unused(items, Rank.CACHE)[unit] == 0 for unit, _ in reached(freed)), "no cache could help"
+            assert any(reclaimable_usage(items, Rank.CACHE)[unit] == 0 for unit, _ in reached(freed)), (
+                "no cache could help"
+            )
         assert highest is not Rank.UNSAVED
         items = [item for item in items if item not in chosen]
         disk = replace(disk, free=DiskUsage.total([disk.free, freed]))
-    assert not reached(unused(items, Rank.RESULT)), "each goal that can be reached is reached"
+    assert not reached(reclaimable_usage(items, Rank.RESULT)), "each goal that can be reached is reached"
 
 
 def test_the_threshold_has_a_cap() -> None:
-    assert [free_bytes_wanted(size) for size in (1000, 4 << 40)] == [100, 10 << 30]
+    assert [target_free_bytes(size) for size in (1000, 4 << 40)] == [100, 10 << 30]
 
 
 def test_the_owner_who_has_most_loses_the_oldest() -> None:
@@ -71,7 +81,7 @@ def test_the_owner_who_has_most_loses_the_oldest() -> None:
     assert evicted(items, 100) == ["ann 1", "ann 2", "bob"]
     assert evicted(items, 2000, free_inodes=199) == ["bob"]
     assert evicted(items, 29) == []
-    assert [item.name for item in surplus(items, bytes_max=169)] == ["ann 1"]
+    assert [item.name for item in select_surplus(items, bytes_max=169)] == ["ann 1"]
 
 
 def test_a_disk_that_fills_slowly_loses_all_results_but_no_unsaved_work() -> None:
@@ -92,20 +102,20 @@ def test_no_result_goes_for_a_need_that_only_unsaved_work_could_meet() -> None:
     model = result("bob", 100, 0)
     state = replace(result("ann", 900, 0), rank=Rank.UNSAVED)
     disk = DiskState(0, TOTAL, DiskUsage(300, 2000))
-    assert evict([model, state], disk, [DiskUsage(400)]) == [model]
-    assert evict([model, state], disk, [DiskUsage(401)]) == []
+    assert select_evictions([model, state], disk, [DiskUsage(400)]) == [model]
+    assert select_evictions([model, state], disk, [DiskUsage(401)]) == []
 
 
 def test_above_the_count_short_tasks_go_first() -> None:
     sweep = [result(f"ann {number}", 1, number) for number in range(KEPT_PER_WORKER_MAX)]
-    assert surplus(sweep) == []
-    assert surplus([result("ann long", 1, -1, ran_s=9000), result("bob", 1, -1, ran_s=0), *sweep]) == sweep[:102]
+    assert select_surplus(sweep) == []
+    assert select_surplus([result("ann long", 1, -1, ran_s=9000), result("bob", 1, -1, ran_s=0), *sweep]) == sweep[:102]
 
 
 def test_above_the_count_the_owner_matters_before_the_rank() -> None:
     many = [replace(result(f"ann {number}", 1, number), rank=Rank.UNSAVED) for number in range(KEPT_PER_WORKER_MAX)]
     saved = result("ann saved", 1, 0, ran_s=9000)
-    assert surplus([result("bob", 1, -1), saved, *many]) == [saved, *many[:101]]
+    assert select_surplus([result("bob", 1, -1), saved, *many]) == [saved, *many[:101]]
 
 
 def test_only_caches_go_for_room_that_is_about_to_be_free() -> None:
@@ -113,6 +123,6 @@ def test_only_caches_go_for_room_that_is_about_to_be_free() -> None:
     cache = replace(result("cache", 10, 0), rank=Rank.CACHE)
     disk = DiskState(0, TOTAL, DiskUsage(0, 2000))
     needs = [DiskUsage(500)]
-    assert evict([model, cache], disk, needs, passing=DiskUsage(500)) == [cache]
-    assert evict([model], disk, needs, passing=DiskUsage(500)) == []
-    assert evict([model], disk, needs, passing=DiskUsage(499)) == [model]
+    assert select_evictions([model, cache], disk, needs, in_transit=DiskUsage(500)) == [cache]
+    assert select_evictions([model], disk, needs, in_transit=DiskUsage(500)) == []
+    assert select_evictions([model], disk, needs, in_transit=DiskUsage(499)) == [model]

@@ -21,19 +21,19 @@ import pytest
 from taskd.api.server.https import HANDSHAKES_MAX
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.errors import DiskFull, Forbidden, TaskdError
 from taskd.files.archive import PREFETCH_QUERY, Member
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
-from taskd.files.upload import CopyUpload, DeliveryProgress, ResultUpload, StoreConnection
+from taskd.files.upload import DeliveryProgress, ResultUpload, SnapshotUpload, StoreConnection
 from taskd.fileserver import blob_store, download, main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.streams import SplicedEnd
 from taskd.protocol.messages import Role
 from taskd.transport.keyring import Keys
-from taskd.util.ipc.stream_frames import request_head
+from taskd.util.ipc.stream_frames import build_stream_request
 from tests.support.cluster import eventually
 from tests.support.file_nodes import KEY, SECRET, TASK, Node, named
 
@@ -191,7 +191,7 @@ def test_a_client_receives_a_large_archive_while_it_arrives_and_its_end_only_if_
 
 def test_other_clients_never_see_the_damage_of_the_leaders_copy(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(download, "FOLLOWED_BYTES_MIN", len(CONTENT))
-    monkeypatch.setattr(download, "FOLLOW_S", 0.0)
+    monkeypatch.setattr(download, "FOLLOW_POLL_S", 0.0)
     head, _, hand = cluster(make, 2, 1)
     assert head.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
     (head.files / NAME).write_bytes(CONTENT[::-1])
@@ -221,14 +221,14 @@ def prefetch(node: Node) -> None:
 def test_a_prefetch_receives_a_result_while_it_is_uploaded_and_only_once(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, role: str
 ) -> None:
-    receive_copy = blob_store.ArchiveStore.receive_copy
+    receive_copy = blob_store.ArchiveStore.receive_replica
 
     def logged(store: blob_store.ArchiveStore, *arguments: Any) -> blob_store.Upload:
         with (tmp_path / "copies").open("a") as log:
             log.write("x")
         return receive_copy(store, *arguments)
 
-    monkeypatch.setattr(blob_store.ArchiveStore, "receive_copy", logged)
+    monkeypatch.setattr(blob_store.ArchiveStore, "receive_replica", logged)
     head, near, hand = cluster(make, 2, 1) if role == "standby" else cluster(make, 1, 2)
     with half_uploaded(hand, head) as task:
         prefetch(near)
@@ -264,7 +264,7 @@ def test_a_prefetch_of_a_failed_upload_leaves_nothing_and_does_not_fail_the_fetc
 def test_a_stalled_upload_holds_up_no_fetch_or_replica_once_the_archive_is_stored(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replication, "SILENCE_S", 3600.0)  # A trickle of bytes has the same effect.
+    monkeypatch.setattr(replication, "STALL_TIMEOUT_S", 3600.0)  # A trickle of bytes has the same effect.
     head, standby, hand, near = cluster(make, 2, 2)
     with half_uploaded(hand, head):
         prefetch(near)
@@ -287,8 +287,8 @@ def test_a_stalled_prefetch_gives_its_space_to_a_download(make: Make) -> None:
 
 
 def test_prefetches_cannot_use_up_the_connections_to_the_leader(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedulers, "CALLS_MAX", replication.PREFETCHES_MAX + 1)
-    monkeypatch.setattr(replication, "SILENCE_S", 3600.0)
+    monkeypatch.setattr(schedulers, "SCHEDULER_CONNECTIONS_MAX", replication.PREFETCHES_MAX + 1)
+    monkeypatch.setattr(replication, "STALL_TIMEOUT_S", 3600.0)
     head, hand = cluster(make, 1, 1)
     with ExitStack() as stack:
         for number in range(2 * replication.PREFETCHES_MAX):
@@ -334,7 +334,7 @@ def test_a_share_stays_full_in_the_next_process_and_under_the_next_leader(make: 
 
 
 def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedulers, "CALLS_MAX", main.UPLOADS_MAX + 1)
+    monkeypatch.setattr(schedulers, "SCHEDULER_CONNECTIONS_MAX", main.UPLOADS_MAX + 1)
     _, hand = cluster(make, 1, 1)
     with ExitStack() as stack:
         uploads = [stack.enter_context(begin_upload(hand, number, 1000, "bob")) for number in range(20)]
@@ -357,7 +357,9 @@ async def test_an_archive_is_counted_although_its_client_leaves_at_the_last_mome
     ended = asyncio.Event()
     store.end.side_effect = lambda _: ended.set()
     loop = asyncio.get_running_loop()
-    filling = asyncio.create_task(replication.Copies(store, Mock(), StoreEvictor(store)).fill(arrival, content))
+    filling = asyncio.create_task(
+        replication.ArchiveReplicator(store, Mock(), StoreEvictor(store)).receive_upload(arrival, content)
+    )
     arrival.drop.side_effect = lambda: loop.call_soon_threadsafe(filling.cancel)
     await asyncio.wait_for(ended.wait(), 20)
 
@@ -467,7 +469,7 @@ def test_a_result_that_changes_while_it_is_sent_is_an_error(make: Make, tmp_path
             path.unlink()
 
     transfer = FileTransfer(hand.socket, task_key(SECRET, "ana", "scheduler"))
-    members = [Member.of("model", str(path), path.stat())]
+    members = [Member.from_stat("model", str(path), path.stat())]
     upload = ResultUpload(transfer, members, change_after_packing, wait=lambda error: pytest.fail(error.message))
     with pytest.raises(TaskdError, match="a file changed while it was being sent"):
         upload.run(warn=lambda text: None)
@@ -499,7 +501,9 @@ def test_a_worker_key_reads_only_archives_whose_name_it_knows(make: Make) -> Non
 def test_an_open_connection_is_refused_when_its_key_has_ended(
     make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(Keys, "valid", lambda keys, now_utc: () if (tmp_path / "ended").exists() else (keys.current,))
+    monkeypatch.setattr(
+        Keys, "valid_keys", lambda keys, now_utc: () if (tmp_path / "ended").exists() else (keys.current,)
+    )
     head, hand = cluster(make, 1, 1)
     with closing(HTTPConnection("files")) as connection:
         connection.sock = hand.connect(head)
@@ -554,7 +558,7 @@ def test_streams_are_limited_in_all_and_no_machine_gets_the_last(make: Make, mon
             name = secrets.token_hex(16)
             ends = [stack.enter_context(from_address(hand, head, machine)) for _ in range(2)]
             for end, side in zip(ends, ("client", "task"), strict=True):
-                end.sendall(request_head(name, side))
+                end.sendall(build_stream_request(name, side))
             return all(b" 101 " in end.recv(1000) for end in ends)
 
         assert [is_joined(1) for _ in range(5)] == [True, True, True, True, False]
@@ -573,7 +577,7 @@ def test_a_local_user_gets_only_a_share_of_the_streams(make: Make, monkeypatch: 
             ends = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(2)]
             for end, side in zip(ends, ("client", "task"), strict=True):
                 end.connect(head.socket)
-                end.sendall(request_head(name, side))
+                end.sendall(build_stream_request(name, side))
             return all(b" 101 " in end.recv(1000) for end in ends)
 
         assert [is_joined(), is_joined()] == [True, False]
@@ -602,7 +606,7 @@ def is_served(node: Node, head: Node) -> bool:
 
 
 def test_transfers_that_stop_are_given_up(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replication, "SILENCE_S", 0.05)
+    monkeypatch.setattr(replication, "STALL_TIMEOUT_S", 0.05)
     monkeypatch.setattr(main, "CONNECTIONS_MAX", 1)
     head, hand = cluster(make, 1, 1)
     with hand.connect(head) as sender:
@@ -653,16 +657,16 @@ def test_a_full_store_names_the_node_and_says_whose_share_is_full(tmp_path: Path
     upload = store.receive(NAME, 700_000, sender=Sender("ana"))
     for size, details in ((100_000, {"owner": "ana"}), (300_000, {})):
         with pytest.raises(DiskFull, match="on lab7") as raised:
-            store.check_room(size, Sender("ana"))
+            store.check_space(size, Sender("ana"))
         assert raised.value.details == details
-    upload.drop()
+    upload.close()
 
 
-def copy_upload(node: Node, owner: str, number: int) -> CopyUpload:
+def copy_upload(node: Node, owner: str, number: int) -> SnapshotUpload:
     """The store as a shim on this node sees it, during the copy with this number."""
     transfer = FileTransfer(node.socket, task_key(SECRET, owner, "scheduler"))
-    copy = CopyId("a" * 32, f"1.1.1.1.1.{'a' * 32}", number)
-    return CopyUpload(StoreConnection(transfer, copy), on_progress=lambda _: None, wait=lambda _: None)
+    copy = SnapshotId("a" * 32, f"1.1.1.1.1.{'a' * 32}", number)
+    return SnapshotUpload(StoreConnection(transfer, copy), on_progress=lambda _: None, wait=lambda _: None)
 
 
 def test_a_pack_is_released_only_by_the_copy_that_has_sent_it(make: Make) -> None:
@@ -687,6 +691,6 @@ def test_an_old_archive_is_safe_again_if_another_scheduler_has_used_it(make: Mak
     store = blob_store.ArchiveStore(standby.files, Config())
     store.renew(named(b"result"), 100.0)
     store.retire(named(b"result"), "results", 100.0)
-    assert store.is_old(named(b"result"))
+    assert store.is_evictable(named(b"result"))
     standby.tell(head, head, standby)
     eventually(lambda: standby.has(b"result") and not store.expired())

@@ -8,7 +8,7 @@ from statistics import mean
 
 import pytest
 
-from taskd.client.files.parts import ARCHIVES_MAX, PARTS_MAX, WHOLE_BYTES_MAX, Members, divide, weight_of
+from taskd.client.files.parts import ARCHIVES_MAX, PARTS_MAX, UNSPLIT_BYTES_MAX, Members, split_into_parts, weight_of
 from taskd.files.archive import Member
 
 MIB = 1 << 20
@@ -23,7 +23,7 @@ def images(top: str, count: int = 4000) -> list[Member]:
 
 
 def parts_of(members: Members) -> list[Members]:
-    return divide([], [members])[1][0]
+    return split_into_parts([], [members])[1][0]
 
 
 def new_parts(before: Members, after: Members) -> list[Members]:
@@ -42,7 +42,7 @@ def test_an_edit_changes_few_parts_and_loses_no_file(seed: int) -> None:
     assert all(parts)
     assert len(parts) <= PARTS_MAX
     assert sorted(member.name for part in parts for member in part) == sorted(member.name for member in after)
-    if weight_of(before) > WHOLE_BYTES_MAX:
+    if weight_of(before) > UNSPLIT_BYTES_MAX:
         assert len(new_parts(before, after)) <= 5
 
 
@@ -64,7 +64,7 @@ def test_an_edit_of_code_sends_no_large_file() -> None:
 
 
 def test_small_sources_share_one_archive() -> None:
-    sent, data = divide([[file("b")], images("set"), [file("a")]], [images("small", 10)])
+    sent, data = split_into_parts([[file("b")], images("set"), [file("a")]], [images("small", 10)])
     assert sent[0] == [file("a"), file("b")]
     assert (len(sent), len(data[0])) == (1 + PARTS_MAX, 1)
 
@@ -72,6 +72,6 @@ def test_small_sources_share_one_archive() -> None:
 @pytest.mark.parametrize(("sent_count", "data_count"), [(3, 0), (0, 16), (5, 5), (100, 16)])
 def test_a_task_has_a_limited_number_of_archives(sent_count: int, data_count: int) -> None:
     sources = [[file(f"{top}/{number}", 9 * MIB) for number in range(20)] for top in range(sent_count + data_count)]
-    sent, data = divide(sources[:sent_count], sources[sent_count:])
+    sent, data = split_into_parts(sources[:sent_count], sources[sent_count:])
     assert ARCHIVES_MAX - len(sources) < len(sent) + sum(map(len, data)) <= ARCHIVES_MAX
     assert sum(map(len, sent)) == 20 * sent_count

@@ -102,8 +102,8 @@ class History:
 
 @pytest.fixture(params=range(3))
 def history(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
-    monkeypatch.setattr(replication, "COMPARE_S", 0.2)
-    monkeypatch.setattr(replication, "COMPARE_AGAIN_S", 0.2)
+    monkeypatch.setattr(replication, "SYNC_INTERVAL_S", 0.2)
+    monkeypatch.setattr(replication, "SYNC_RETRY_S", 0.2)
     with closing(History(tmp_path, Random(request.param))) as made:
         yield made
 

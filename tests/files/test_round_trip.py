@@ -19,8 +19,8 @@ from taskd.files.archive import FETCHED_LIST
 from taskd.files.copies import capture, chunks
 from taskd.files.copies.chunks import PACKS_MERGED_ABOVE, ChunkSet, SpoolFull
 from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import CHUNK_BYTES, CopyIndex, DirectoryHistory, SentFile, TreeNode
-from taskd.files.copies.tree import digest_of
+from taskd.files.copies.index import CHUNK_BYTES, DirectoryHistory, SentFile, SnapshotIndex, TreeNode
+from taskd.files.copies.tree import chunk_digest
 from taskd.files.staging import FileTransfer, Staging
 from taskd.util.system import mounts
 from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree
@@ -93,7 +93,7 @@ def test_each_attempt_finds_what_the_one_before_has_left(tmp_path: Path, store: 
 
 
 def test_what_has_not_changed_is_neither_read_nor_sent_again(tmp_path: Path, first: CopiedTop) -> None:
-    if mounts.type_of(tmp_path.stat().st_dev) == "tmpfs":
+    if mounts.file_system_type(tmp_path.stat().st_dev) == "tmpfs":
         pytest.skip(NOT_APPLICABLE + "on tmpfs, all files are read again")
     (first.sent / "sent").write_bytes(os.urandom(CHUNK_BYTES))
     first.begin()
@@ -145,12 +145,12 @@ def test_a_pack_that_the_store_has_lost_is_sent_again(tmp_path: Path, first: Cop
 def test_large_files_without_a_pack_of_their_own_are_copied_too(
     tmp_path: Path, first: CopiedTop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunks, "OWN_PACK_BYTES_MIN", 100)
+    monkeypatch.setattr(chunks, "DEDICATED_PACK_BYTES_MIN", 100)
     first.begin()
-    write(first.work, {f"shard-{number}": str(number) * 100 for number in range(chunks.OWN_PACKS_MAX + 2)})
+    write(first.work, {f"shard-{number}": str(number) * 100 for number in range(chunks.DEDICATED_PACKS_MAX + 2)})
     write(first.work, {"log": "small"})
     copy = first.copy()
-    assert len(copy.packs) == chunks.OWN_PACKS_MAX + 1
+    assert len(copy.packs) == chunks.DEDICATED_PACKS_MAX + 1
     second = CopiedTop(tmp_path / "second", first.store)
     second.begin(copy.index_name)
     assert texts(second.work) == texts(first.work)
@@ -309,7 +309,7 @@ def test_new_data_replaces_the_old_link_but_not_a_file_of_the_task(tmp_path: Pat
     (tmp_path / "work/linked").symlink_to(tmp_path / "cache/old")
     staging = Staging(FileTransfer(socket="", key=""), str(tmp_path / "work"), names={}, on_bytes=lambda _: None)
     for name in ("linked", "rewritten"):
-        staging.link_data(name, str(tmp_path / "cache/new"), modified_ns=None, is_again=True)
+        staging.link_data(name, str(tmp_path / "cache/new"), modified_ns=None, is_resumed=True)
     assert texts(tmp_path) == {"cache/old": "old", "cache/new": "new", "work/linked": "new", "work/rewritten": "task"}
 
 
@@ -330,9 +330,9 @@ LINK_OUT = TreeNode(stat.S_IFLNK | 0o777, 0, 0, 3, 0, b"../../../outside")
 def test_a_hostile_copy_changes_nothing_outside(tmp_path: Path, first: CopiedTop, nodes: dict[bytes, TreeNode]) -> None:
     write(tmp_path / "outside", {"victim": "mine"})
     before = content_of_tree(tmp_path / "outside")
-    victim = SentFile(FILE.mode, digest_of(b"mine"), 0)
+    victim = SentFile(FILE.mode, chunk_digest(b"mine"), 0)
     history = DirectoryHistory(dict.fromkeys((b"work/out/victim", b"../../outside/victim"), victim))
-    data = msgspec.msgpack.encode(CopyIndex("", history, {b"work": DIRECTORY} | nodes, {}))
+    data = msgspec.msgpack.encode(SnapshotIndex("", history, {b"work": DIRECTORY} | nodes, {}))
     write(first.sent, {"out/planted": "sent"})
     with suppress(ProtocolError):
         first.begin(first.store.put(len(data), lambda file: file.write(data)))
@@ -348,10 +348,10 @@ def test_former_paths_lead_to_the_new_directory(tmp_path: Path) -> None:
     former.link()
     assert [(top / "work/model").read_text() for top in (missing, stale)] == ["new", "new"]
     shutil.rmtree(stale)
-    assert (former.find_stray(), (stale / "work/model").read_text()) == ("", "new")
+    assert (former.find_unsafe_path(), (stale / "work/model").read_text()) == ("", "new")
     shutil.rmtree(stale)
     write(stale, {"work/model": "astray"})
-    assert former.find_stray() == f"{stale}/work"
+    assert former.find_unsafe_path() == f"{stale}/work"
     former.remove()
     assert sorted(os.listdir(tmp_path)) == ["new", "stale"]
 
@@ -375,5 +375,5 @@ def test_a_former_path_below_a_directory_that_another_user_has_squatted_is_refus
     os.chown(squatted, 47102, 47102)
     former = FormerPaths(str(tmp_path / "new/owner-chain"), [bytes(squatted / "owner-chain")])
     former.link()
-    assert former.find_stray() == str(squatted)
+    assert former.find_unsafe_path() == str(squatted)
     former.remove()

@@ -11,18 +11,22 @@ from hypothesis import strategies as st
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import DiskFull
-from taskd.fileserver.blob_store import ArchiveStore, OldArchive
+from taskd.fileserver.blob_store import ArchiveStore, EvictableArchive
 from taskd.fileserver.eviction import WORKER_STEP_BYTES, WORKER_TRIES, EvictionQueue, StoreEvictor
-from taskd.fileserver.local_worker import LocalWorker, StoreRoomMade, StoreRoomWanted
+from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, ReclaimSpaceResponse
 from tests.support.file_nodes import named
 
 OWNERS = st.sampled_from(["ana", "bob", "cleo"])
 SIZES = st.integers(1, 100)
-ARCHIVES = st.builds(OldArchive, st.uuids().map(str), st.sampled_from(["states", "results"]), OWNERS, SIZES, SIZES)
+ARCHIVES = st.builds(
+    EvictableArchive, st.uuids().map(str), st.sampled_from(["states", "results"]), OWNERS, SIZES, SIZES
+)
 
 
 @given(st.lists(ARCHIVES), st.dictionaries(OWNERS, SIZES))
-def test_the_owner_who_has_most_loses_the_oldest_and_states_first(left: list[OldArchive], safe: dict[str, int]) -> None:
+def test_the_owner_who_has_most_loses_the_oldest_and_states_first(
+    left: list[EvictableArchive], safe: dict[str, int]
+) -> None:
     queue = EvictionQueue(left)
     while left:
         has = Counter(safe)
@@ -33,7 +37,7 @@ def test_the_owner_who_has_most_loses_the_oldest_and_states_first(left: list[Old
         assert all(has[other.owner] <= has[evicted.owner] for other in left)
         own = [other for other in left if other.owner == evicted.owner]
         assert evicted.kind == "states" or all(other.kind == "results" for other in own)
-        assert all(other.ended_utc >= evicted.ended_utc for other in own if other.kind == evicted.kind)
+        assert all(other.finished_utc >= evicted.finished_utc for other in own if other.kind == evicted.kind)
     assert not queue
 
 
@@ -47,36 +51,36 @@ async def test_an_upload_evicts_only_for_the_bytes_that_have_arrived(tmp_path: P
     await evictor.refresh()
     upload = store.receive(named(b"new"), 800_000)
     for is_kept in (True, False):
-        await evictor.make_room(300_000)
+        await evictor.reclaim_space(300_000)
         upload.write(bytes(300_000))
         assert store.path(old).exists() == is_kept
-    upload.drop()
+    upload.close()
 
 
 async def test_an_upload_asks_the_worker_for_one_step_and_ends_if_no_room_is_made(tmp_path: Path) -> None:
     reserve_bytes = 1 << 49
     asked_bytes = []
 
-    def answer_without_deleting(request: StoreRoomWanted) -> None:
+    def answer_without_deleting(request: ReclaimSpaceRequest) -> None:
         asked_bytes.append(request.free_bytes)
-        worker.on_answer(StoreRoomMade(request, evictable_bytes=1 << 50))
+        worker.on_response(ReclaimSpaceResponse(request, evictable_bytes=1 << 50))
 
     worker = LocalWorker(answer_without_deleting)
     store = ArchiveStore(tmp_path, Config(scheduler=SchedulerSection(free_disk_min_bytes=reserve_bytes)))
     evictor = StoreEvictor(store, worker)
-    await evictor.count_worker_files(store.bytes_max + 1)
+    await evictor.update_worker_evictable_bytes(store.bytes_max + 1)
     assert not asked_bytes, "no deletion makes this one fit"
-    await evictor.count_worker_files(store.bytes_max)
+    await evictor.update_worker_evictable_bytes(store.bytes_max)
     with pytest.raises(DiskFull):
-        await evictor.take_room_from_worker(1000, missing_bytes=1 << 40)
+        await evictor.reclaim_from_worker(1000, missing_bytes=1 << 40)
     assert asked_bytes == [0] + [reserve_bytes + WORKER_STEP_BYTES] * WORKER_TRIES
 
 
 def test_the_files_of_a_worker_are_promised_to_only_one_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = ArchiveStore(tmp_path, Config())
-    monkeypatch.setattr(store, "disk_room", lambda: 0)
+    monkeypatch.setattr(store, "usable_disk_bytes", lambda: 0)
     store.worker_evictable_bytes = 1_000_000
     first = store.receive(named(b"first"), 800_000)
     with pytest.raises(DiskFull):
         store.receive(named(b"second"), 800_000)
-    first.drop()
+    first.close()

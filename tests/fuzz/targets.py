@@ -66,7 +66,7 @@ def play_session(mutator: Mutator, tally: Tally, frames: int) -> None:
         except (ProtocolError, Refused):
             tally.refused += 1
             return
-        for frame in session.to_send():
+        for frame in session.take_outgoing():
             assert decode_refusal(frame[4:]) or FrameReader().feed(frame)
 
 
@@ -84,7 +84,7 @@ class HostileWorld(World):
         self.add(11, "worker")
         self.add(12, "worker")
         self.run(12.0)
-        assert self.scheduler.leads
+        assert self.scheduler.is_leader
         self.submit(3)
         for row in self.hosts[1].rows.values():
             # Rows as a scheduler writes them: others are refused at the door.
@@ -120,7 +120,7 @@ class HostileWorld(World):
                 self.post(node_id, ev.PeerDown(peer, reason))
                 self.post(node_id, ev.PeerUp(info(peer, *self.hostile[peer])))
             case fx.Commit():
-                for row in (*effect.inserted, *effect.updated, *effect.taken):
+                for row in (*effect.inserted, *effect.updated, *effect.replicated):
                     assert max(row.epoch, row.node_id, row.boot, row.lsn) <= INTEGER_MAX
                 for commit_id in effect.version_vector:
                     assert commit_id.lsn <= INTEGER_MAX
@@ -166,10 +166,10 @@ def play_world(random: Random, tally: Tally, messages: int, *, with_scheduler: b
         assert world.hosts[node_id].exited is None, world.hosts[node_id].exited
     if not with_scheduler:
         assert world.hosts[1].term == term, "a worker has forced a change of leaders"
-        assert world.scheduler.leads
+        assert world.scheduler.is_leader
     world.leave()
     world.run(120.0)
-    assert any(world.hosts[node_id].node.scheduler.leads for node_id in (1, 2)), "nobody leads afterwards"  # type: ignore[union-attr]
+    assert any(world.hosts[node_id].node.scheduler.is_leader for node_id in (1, 2)), "nobody leads afterwards"  # type: ignore[union-attr]
 
 
 def _understood(mutator: Mutator, roles: tuple[msg.Role, ...], tally: Tally) -> list[msg.Message]:

@@ -21,8 +21,8 @@ import pytest
 from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
 from taskd.protocol.messages import AttemptKey
-from taskd.util.ipc.stream_frames import SWITCHED, FrameKind
-from taskd.worker.supervisor.cgroups import Cgroups, delegated
+from taskd.util.ipc.stream_frames import UPGRADE_RESPONSE, FrameKind
+from taskd.worker.supervisor.cgroups import CgroupTree, set_up_delegated_tree
 from tests.support.stage import USER, Stage, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
@@ -61,8 +61,8 @@ def enter() -> None:
 
 @pytest.fixture(scope="module")
 def cgroups() -> None:
-    found = delegated()
-    assert isinstance(found, Cgroups), found
+    found = set_up_delegated_tree()
+    assert isinstance(found, CgroupTree), found
     assert found.controllers == {"cpu", "memory", "pids"}
 
 
@@ -184,7 +184,7 @@ async def stage_with_exec() -> AsyncIterator[tuple[Stage, Callable[[AttemptKey, 
         stage.kind.connect_stream(ConnectStream(key, "stream"))
         reader, writer = await streams.get()
         request = json.dumps({"kind": "process", "argv": ["/bin/sh", "-c", script]}).encode()
-        writer.write(SWITCHED + frame(FrameKind.OPEN, request))
+        writer.write(UPGRADE_RESPONSE + frame(FrameKind.OPEN, request))
         return reader, writer
 
     with open_directory() as directory:

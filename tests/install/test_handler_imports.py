@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.install.deploy.handler_imports import lost_in_copy
+from taskd.install.deploy.handler_imports import modules_missing_from_copy
 from taskd.install.deploy.program import Program
 from tests.support.package_index import fill
 
@@ -33,11 +33,11 @@ from tests.support.package_index import fill
 )
 def test_the_imports_are_followed(tmp_path: Path, modules: set[str], files: dict[str, str], lost: list[str]) -> None:
     fill(tmp_path, files)
-    assert lost_in_copy(["shop.tasks"], [str(tmp_path)], modules) == lost
+    assert modules_missing_from_copy(["shop.tasks"], [str(tmp_path)], modules) == lost
 
 
 def test_handlers_that_are_installed_themselves_would_be_lost(modules: set[str]) -> None:
-    assert lost_in_copy(["mypy.api"], [], modules) == ["mypy"]
+    assert modules_missing_from_copy(["mypy.api"], [], modules) == ["mypy"]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.install.deploy.fleet import opened_fleet
+from taskd.install.deploy.fleet import open_fleet
 from taskd.install.deploy.inventory import inventory_path
 from taskd.install.deploy.shell import MachineFailed, MachineShell
 from taskd.util.system.private_files import save_private
@@ -26,17 +26,17 @@ class Administrator:
     def __init__(self) -> None:
         self.questions: list[str] = []
 
-    def say(self, line: str) -> None: ...
+    def info(self, line: str) -> None: ...
 
     def warn(self, line: str) -> None: ...
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
 
-    def confirm(self, question: str) -> bool:
+    def confirm(self, prompt: str) -> bool:
         return True
 
-    def ask_password(self, question: str) -> str:
-        self.questions.append(question)
+    def prompt_password(self, prompt: str) -> str:
+        self.questions.append(prompt)
         return "secret"
 
 
@@ -69,7 +69,7 @@ def test_only_a_machine_that_was_added_with_sudo_gets_the_password(
     answer(f"printf 'taskd-fact %s\\n' {FACTS} {claims}")
     save_private(inventory_path(), json.dumps({"ws9": {"name": "ws9", "scope": added_as}}), force=True)
     administrator = Administrator()
-    with opened_fleet(administrator) as fleet:
+    with open_fleet(administrator) as fleet:
         fleet.connect(["ws9"])
     assert ("Password for sudo on ws9" in administrator.questions, "ws9" in fleet.failures) == (is_asked, is_refused)
 

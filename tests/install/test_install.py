@@ -13,9 +13,9 @@ import pytest
 from taskd.errors import ConfigError
 from taskd.install import steps, system_service
 from taskd.install.request import InstallRequest
-from taskd.install.steps import Steps
+from taskd.install.steps import InstallSteps
 from taskd.install.system_service import SystemService
-from taskd.install.unit_files import File
+from taskd.install.unit_files import ServiceFile
 from tests.support.gate import NOT_APPLICABLE
 
 PROGRAM = "/opt/taskd/bin/taskd"
@@ -154,9 +154,13 @@ def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
 @needs_root
 def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path)
-    monkeypatch.setattr(system_service, "files", lambda program, is_package: [File("etc/none/taskd.conf", "new")])
+    monkeypatch.setattr(
+        system_service, "service_files", lambda program, is_package: [ServiceFile("etc/none/taskd.conf", "new")]
+    )
     said: list[str] = []
-    SystemService(Steps(Path("/"), True, said.append)).install(InstallRequest(["scheduler", "worker"], [PROGRAM], True))
+    SystemService(InstallSteps(Path("/"), True, said.append)).install(
+        InstallRequest(["scheduler", "worker"], [PROGRAM], True)
+    )
     assert said[-4:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
         "run      systemctl try-restart --no-block taskd-forward@*.service",
@@ -200,9 +204,9 @@ def test_a_running_service_that_is_not_enabled_is_not_purged(
 @needs_root
 @needs_systemd
 def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
-    from taskd.install.unit_files import files
+    from taskd.install.unit_files import service_files
 
-    for file in files(["/usr/bin/taskd"], is_package=True):
+    for file in service_files(["/usr/bin/taskd"], is_package=True):
         path = image / file.path
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(file.text)
@@ -245,9 +249,9 @@ def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
 @needs_root
 def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path / "none")
-    monkeypatch.setattr(Steps, "write", lambda self, name, text: pytest.fail(f"{name} was written"))
+    monkeypatch.setattr(InstallSteps, "write", lambda self, name, text: pytest.fail(f"{name} was written"))
     with pytest.raises(ConfigError, match="systemd does not manage this machine"):
-        SystemService(Steps(Path("/"), False, print)).install(InstallRequest(["worker"], [PROGRAM], is_now=True))
+        SystemService(InstallSteps(Path("/"), False, print)).install(InstallRequest(["worker"], [PROGRAM], is_now=True))
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason=NOT_APPLICABLE + "root has this permission")

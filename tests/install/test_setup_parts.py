@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from taskd.errors import ConfigError
 from taskd.install import takeover
-from taskd.install.deploy.add import Addition, _settings_of
+from taskd.install.deploy.add import AddOperation, _read_local_settings
 from taskd.install.deploy.machine import ManagedMachine
-from taskd.install.deploy.machine_facts import survey
+from taskd.install.deploy.machine_facts import collect_facts
 from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed, MachineShell
 from taskd.install.key_file import check_same_cluster, store_key
 from taskd.install.settings_file import change_settings
-from taskd.install.steps import Steps
+from taskd.install.steps import InstallSteps
 from taskd.install.unit_files import settings_file
 from taskd.transport.keyring import Keys, load_keys
 from taskd.transport.tls import SchedulerKey
@@ -36,7 +36,7 @@ def test_settings_are_changed_once_and_keep_their_comments_and_mode(tmp_path: Pa
     path = tmp_path / "taskd.toml"
     path.write_text(settings_file().text.replace("#join = []", 'join = ["mine"]  # my own'))
     path.chmod(0o640)
-    steps = Steps(tmp_path, False, lambda line: None)
+    steps = InstallSteps(tmp_path, False, lambda line: None)
     values = {"network.join": ["lab1:7710"], "worker.task_user": "self"}
     assert [change_settings(steps, "taskd.toml", values) for _ in range(2)] == [True, False]
     found = tomllib.loads(path.read_text())
@@ -52,18 +52,18 @@ def test_a_take_over_deletes_the_key_of_the_user_if_nothing_needs_it(tmp_path: P
     own, copy = tmp_path / ".config/taskd/cluster.key", tmp_path / "cluster.key"
     own.parent.mkdir(parents=True)
     store_key(own, keys)
-    store_key(copy, keys.of_workers() if obstacle == "worker key" else keys)
+    store_key(copy, keys.for_workers() if obstacle == "worker key" else keys)
     if obstacle == "other machine":
-        Path(takeover.places_of(user).state).with_name("lab2").mkdir(parents=True)
-    takeover.delete_key(Steps(Path("/"), obstacle == "dry run", lambda line: None), user, copy)
+        Path(takeover.default_directories(user).state).with_name("lab2").mkdir(parents=True)
+    takeover.delete_key(InstallSteps(Path("/"), obstacle == "dry run", lambda line: None), user, copy)
     assert own.exists() == bool(obstacle)
 
 
 def test_a_key_is_replaced_only_by_the_next_key_of_its_cluster(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     first = Keys(SchedulerKey.generate())
-    second = first.followed_by(SchedulerKey.generate(), None)
-    assert [store_key(path, keys) for keys in (first, first, first.of_workers(), second)] == [True, False, False, True]
+    second = first.rotated_to(SchedulerKey.generate(), None)
+    assert [store_key(path, keys) for keys in (first, first, first.for_workers(), second)] == [True, False, False, True]
     with pytest.raises(ConfigError, match="another cluster"):
         check_same_cluster(path, Keys(SchedulerKey.generate()))
     assert load_keys(path).text == second.text
@@ -76,7 +76,7 @@ def test_a_script_gets_its_input_and_its_error_is_raised() -> None:
 
 
 def test_a_machine_that_cannot_run_a_copy_gets_a_bundle_or_is_refused() -> None:
-    here = survey(MachineShell())
+    here = collect_facts(MachineShell())
     program = Program()
     assert (here.architecture, here.clock_offset_s) == (platform.machine(), 0)
     other = "aarch64" if here.architecture == "x86_64" else "x86_64"
@@ -112,7 +112,7 @@ def test_node_add_reads_the_settings_of_the_systems_service_as_root(tmp_path: Pa
     def as_root(*words: str) -> str:
         return subprocess.check_output([sys.executable, "-m", "taskd", *words, "--config", closed], text=True)
 
-    found = _settings_of(cast("ManagedMachine", SimpleNamespace(scope="system", taskd=as_root)))
+    found = _read_local_settings(cast("ManagedMachine", SimpleNamespace(scope="system", taskd=as_root)))
     assert (found["node.cluster"], found["worker.task_user"]) == ("lab", "")
     assert found["network.listen"][0].endswith(":7800")
 
@@ -122,11 +122,11 @@ def test_a_failed_machine_keeps_its_service_if_any_role_has_joined(
     monkeypatch: pytest.MonkeyPatch, joined_roles: list[str], is_removed: bool
 ) -> None:
     forgotten: set[str] = set()
-    monkeypatch.setattr("taskd.install.deploy.add.change_inventory", lambda _, removed: forgotten.update(removed))
+    monkeypatch.setattr("taskd.install.deploy.add.update_inventory", lambda _, removed: forgotten.update(removed))
     machine = Mock(label="lab2", node_name="lab2", roles=[])
-    addition = Addition.__new__(Addition)  # The constructor needs a cluster.
+    addition = AddOperation.__new__(AddOperation)  # The constructor needs a cluster.
     addition._fleet = SimpleNamespace(each=lambda step, machines: list(map(step, machines)))
     addition._nodes = [{"name": "lab2", "roles": joined_roles, "state": "up"}]
     addition._installed = {machine}
-    addition._undo([machine])
+    addition._roll_back([machine])
     assert ("lab2" in forgotten) == is_removed

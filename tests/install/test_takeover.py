@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from taskd.errors import TaskdError
-from taskd.install.steps import Steps
+from taskd.install.steps import InstallSteps
 from taskd.install.takeover import move_worker_identity
 from taskd.util.system.private_files import save_private
 from tests.support.stage import USER, needs_root, open_directory
@@ -33,7 +33,7 @@ def top() -> Iterator[Path]:
 
 def move(top: Path) -> None:
     users = (pwd.getpwnam(USER), pwd.getpwnam(SERVICE_USER))
-    move_worker_identity(Steps(Path("/"), False, lambda line: None), top / "user", top / "service", users)
+    move_worker_identity(InstallSteps(Path("/"), False, lambda line: None), top / "user", top / "service", users)
 
 
 def test_the_service_gets_the_id_and_the_user_keeps_none(top: Path) -> None:

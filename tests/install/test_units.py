@@ -13,7 +13,7 @@ import pytest
 
 from taskd.config import settings as config
 from taskd.errors import ConfigError
-from taskd.install.unit_files import NEEDRESTART, PROGRAM, check_reachable, check_trusted, files, settings_file
+from taskd.install.unit_files import NEEDRESTART, PROGRAM, check_reachable, check_trusted, service_files, settings_file
 
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 
@@ -24,7 +24,7 @@ EXPOSURE_MAX["taskd-forward@shop.service"] = 1.5
 @pytest.fixture
 def units(tmp_path: Path) -> Path:
     """A directory with the units, whose program exists."""
-    for file in files([sys.executable, "-m", "taskd"], is_package=True):
+    for file in service_files([sys.executable, "-m", "taskd"], is_package=True):
         _, found, name = file.path.partition("systemd/system/")
         if found:
             path = tmp_path / "usr/lib/systemd/system" / name
@@ -85,7 +85,7 @@ def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_p
 
 @pytest.mark.skipif(shutil.which("perl") is None, reason="there is no perl here")
 def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
-    (text,) = (file.text for file in files([PROGRAM], is_package=True) if file.path == NEEDRESTART)
+    (text,) = (file.text for file in service_files([PROGRAM], is_package=True) if file.path == NEEDRESTART)
     script = (
         f"our %nrconf = (override_rc => {{}});\n{text}"
         "for my $pattern (keys %{$nrconf{override_rc}}) {"
@@ -98,7 +98,7 @@ def test_needrestart_leaves_tasks_alone(tmp_path: Path) -> None:
 
 
 def test_every_unit_starts_the_program_that_is_named() -> None:
-    for file in files(["/opt/my tools/100%/python", "-m", "taskd"], is_package=False):
+    for file in service_files(["/opt/my tools/100%/python", "-m", "taskd"], is_package=False):
         assert PROGRAM not in file.text
         if file.path.endswith("taskd-gpus.service"):  # It runs only NVIDIA's program.
             continue

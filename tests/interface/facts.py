@@ -90,7 +90,7 @@ def _with_parameters(name: str, value: object) -> Iterator[str]:
 
 def settings() -> Iterator[str]:
     sections = (REFERENCE / "settings.md").read_text().split("\n### ")
-    internal = {section.split()[0] for section in sections[1:] if INTERNAL in section}
+    internal = {section.split()[0] for section in sections[1:] if INTERNAL in " ".join(section.split())}
     yield from SETTINGS.keys() - internal
 
 

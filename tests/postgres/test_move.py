@@ -13,9 +13,9 @@ import apsw
 import pytest
 
 from taskd.daemon.admin.migrate import move, move_back
-from taskd.daemon.lost_state import LOST
+from taskd.daemon.lost_state import LOST_MESSAGE
 from taskd.errors import StoreError
-from taskd.store.cluster_name import StateOfOtherCluster, recorded_cluster
+from taskd.store.cluster_name import ClusterMismatchError, recorded_cluster
 from tests.support.cluster import Cluster, cluster
 from tests.support.postgres_server import ADMIN, Server
 from tests.support.problems import problems_of
@@ -68,7 +68,7 @@ def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Serve
         assert "another scheduler has the tasks" in taskd("store", "move", url, "--back", *joined_later)
         made.head.start()
         assert tasks_of(made) == shared
-        assert LOST not in made.head.log.read_text()
+        assert LOST_MESSAGE not in made.head.log.read_text()
 
 
 def test_a_database_without_the_tasks_of_a_scheduler_is_a_problem(durable: Server, tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None:
         first.start()
         second.start()
         made.wait_in_sync(2)
-        assert LOST not in first.log.read_text() + second.log.read_text()
+        assert LOST_MESSAGE not in first.log.read_text() + second.log.read_text()
 
 
 def test_a_database_belongs_to_one_cluster_until_that_is_renamed(durable: Server, tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_a_database_belongs_to_one_cluster_until_that_is_renamed(durable: Server
         assert lab.start().ok("GET", f"/v1/tasks/{task}")["id"] == task
         lab.stop()
         for direction in (move, move_back):
-            with pytest.raises(StateOfOtherCluster):
+            with pytest.raises(ClusterMismatchError):
                 direction(made.head.home, url)
         assert move_back(tmp_path / "new", url) == 1
         assert recorded_cluster(tmp_path / "new/scheduler") == "lab"

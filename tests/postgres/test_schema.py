@@ -8,8 +8,8 @@ import time
 import asyncpg
 import pytest
 
-from taskd.api.ids import parse_own_id
-from taskd.integrations.forwarder.schema import schema
+from taskd.api.ids import parse_client_id
+from taskd.integrations.forwarder.schema import outbox_sql
 from tests.support.postgres_server import APPLICATION, FORWARDER, STRANGER, Server
 
 ADD = '{"type": "add", "params": {"left": 1}}'
@@ -21,7 +21,7 @@ async def test_ids_are_valid_for_taskd_and_in_order(database: Server) -> None:
     async with application.transaction():
         ids = [str(await application.fetchval(SUBMIT)) for _ in range(200)]
     for task_id in ids:
-        assert abs(int.from_bytes(parse_own_id(task_id, time.time(), "id")[:6]) / 1000 - time.time()) < 60
+        assert abs(int.from_bytes(parse_client_id(task_id, time.time(), "id")[:6]) / 1000 - time.time()) < 60
     assert ids == sorted(set(ids))
     await application.close()
 
@@ -71,6 +71,6 @@ async def test_an_invalid_task_fails_in_the_application(database: Server, task: 
 def test_the_schema_can_be_installed_again_for_another_application(database: Server) -> None:
     database.psql(SUBMIT, APPLICATION)
     database.psql('CREATE ROLE "the ""web"" shop" LOGIN')
-    database.psql(schema('the "web" shop', FORWARDER))
+    database.psql(outbox_sql('the "web" shop', FORWARDER))
     database.psql(SUBMIT, 'the "web" shop')
     assert database.psql("SELECT count(*) FROM taskd_outbox.tasks") == "2"

@@ -125,7 +125,7 @@ async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
     durable: Server, synchronous_copy: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_watch, "CHECK_S", 0.1)
-    monkeypatch.setattr(connection_watch, "ASK_AFTER_S", 0.2)
+    monkeypatch.setattr(connection_watch, "PROBE_AFTER_S", 0.2)
     sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'postgres'"
     with closing(PostgresStore(durable.url(ADMIN, "postgres"), bytes(16))) as store:
         await store.open()

@@ -159,7 +159,7 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
 ) -> None:
     await store.commit(commit([task_row(1)]))
     server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.leadership")
-    monkeypatch.setattr("taskd.store.postgres.store.KEPT_BYTES", 3 * store._kept_bytes)
+    monkeypatch.setattr("taskd.store.postgres.store.REPAIR_BUFFER_BYTES", 3 * store._buffered_bytes)
     for number in (2, 3, 4):
         await store.commit(commit([task_row(number)]))
     server.psql("DELETE FROM taskd.tasks WHERE id <> (SELECT id FROM taskd.tasks ORDER BY id LIMIT 1)")
@@ -207,7 +207,7 @@ async def test_no_table_of_tasks_is_read_whole_before_it_was_analysed(server: Se
 async def test_a_server_that_does_not_answer_does_not_hide_the_next_one(
     server: Server, open_store: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.store.postgres.servers.CONNECT_S", 2.0)
+    monkeypatch.setattr("taskd.store.postgres.servers.CONNECT_TIMEOUT_S", 2.0)
     with create_server(("127.0.0.1", 0)) as silent:
         hosts = f"127.0.0.1:{silent.getsockname()[1]},{quote(str(server.directory), safe='')}"
         store = PostgresStore(f"postgresql://{ADMIN}@{hosts}/shop", bytes(16))

@@ -52,11 +52,11 @@ async def test_schedulers_that_start_at_once_run_each_step_once(
     await old.commit(Commit(0, commit_id=CommitId(term, 1)))
     await old.commit(commit([task_row(1)], commit_id=CommitId(term, 2)))
     for step in ("CREATE TABLE taskd.later (id bytea)", "INSERT INTO taskd.later SELECT id FROM taskd.tasks"):
-        monkeypatch.setitem(MIGRATIONS.steps, MIGRATIONS.newest + 1, step)
+        monkeypatch.setitem(MIGRATIONS.steps, MIGRATIONS.latest_version + 1, step)
     await asyncio.gather(*(store.open() for store in upgraded))
     assert [row.id for row in await upgraded[0].list(Query())] == [task_id(1)]
     assert server.psql("SELECT count(*) FROM taskd.later") == "1"
-    assert server.psql("SELECT number FROM taskd.version") == str(MIGRATIONS.newest)
+    assert server.psql("SELECT number FROM taskd.version") == str(MIGRATIONS.latest_version)
 
 
 async def test_a_newer_database_is_refused(server: Server, stores: list[PostgresStore]) -> None:

@@ -27,7 +27,9 @@ def wanted(name: str, kind: Any, size_bytes: int) -> dict[CacheKey, dict[str, in
 
 
 def shim_of(owner: str, origin: str = "scheduler") -> ShimKey:
-    return ShimKey(TaskIdentity.own(), owner, origin, ProcessEnvironment({}, Configure(data_bytes_max=DATA_BYTES_MAX)))
+    return ShimKey(
+        TaskIdentity.current(), owner, origin, ProcessEnvironment({}, Configure(data_bytes_max=DATA_BYTES_MAX))
+    )
 
 
 class Machine:
@@ -105,7 +107,7 @@ def test_directories_of_running_and_assigned_tasks_are_in_use_and_have_the_share
     machine.start("running", "environment", 5)
     machine.used("a b", "data", 20, ago_s=9)
     machine.used("a c", "data", 20, ago_s=1)
-    items = machine.cache.items([TaskNeeds("ada", "scheduler", "", needed_keys({"set": ("a", "b")}, None))])
+    items = machine.cache.list_items([TaskNeeds("ada", "scheduler", "", needed_keys({"set": ("a", "b")}, None))])
     assert [(item.usage.size_bytes, item.is_in_use) for item in items] == [(5, True), (40, True), (20, False)]
     machine.cache.evict(items)
     assert machine.kept() == ["running"]

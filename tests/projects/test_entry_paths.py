@@ -38,13 +38,13 @@ def test_small_files_share_a_stored_file_and_a_changed_size_is_noticed(tmp_path:
 
     (tmp_path / "a").write_text("a" * 1000)
     with pytest.raises(InvalidRequest, match="a changed while it was being sent"):
-        archives.name_again(name)
+        archives.rehash(name)
 
 
 def test_a_file_that_is_also_named_without_a_placeholder_goes_to_all_entries(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     inputs = gathered(tmp_path, ["a"], Archives(), send=["a", "{}"])
-    assert ([member.name for member in inputs.sent.files], inputs.entries.files) == (["a"], [])
+    assert ([member.name for member in inputs.sent.files], inputs.per_task.files) == (["a"], [])
     with pytest.raises(InvalidRequest, match="in both --data and --send"):
         gathered(tmp_path, ["a"], Archives(), data=["a"])
 
@@ -54,7 +54,7 @@ def test_a_link_above_the_files_is_not_in_their_way(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     (tmp_path / "work/in").symlink_to(tmp_path)
     inputs = gathered(tmp_path / "work", ["in/a"], Archives(), send=[".", "{}"])
-    assert (inputs.sent.files, [member.name for member in inputs.entries.files]) == ([], ["in/a"])
+    assert (inputs.sent.files, [member.name for member in inputs.per_task.files]) == ([], ["in/a"])
 
 
 def test_the_total_size_is_checked_before_a_file_is_read(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_the_total_size_is_checked_before_a_file_is_read(tmp_path: Path) -> None
 
 def test_all_archives_of_a_large_array_stay_known() -> None:
     archives = Archives()
-    archives.expect(KNOWN_MAX + 1)
+    archives.reserve(KNOWN_MAX + 1)
     for number in range(KNOWN_MAX + 1):
-        archives.name("", lambda file, number=number: file.write(b"%d" % number))  # type: ignore[misc]
+        archives.add("", lambda file, number=number: file.write(b"%d" % number))  # type: ignore[misc]
     assert len(archives.known) == KNOWN_MAX + 1

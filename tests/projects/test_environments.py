@@ -237,6 +237,6 @@ def test_an_environment_without_a_list_of_packages_fails_with_a_sentence(
     root: Path, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(root, {"requirements.txt": ""})
-    monkeypatch.setattr(environment, "_contents", lambda *_: {"requirements.txt": b"numpy==2.0\n"})
+    monkeypatch.setattr(environment, "_archive_contents", lambda *_: {"requirements.txt": b"numpy==2.0\n"})
     outcome = client.submit_command(["true"]).outcome()
     assert "lacks environment/packages.txt" in outcome.reason

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from taskd.cli.sending import summary
+from taskd.cli.sending import summary_text
 from taskd.client.draft import TaskDraft
 from taskd.client.files import archives
 from taskd.client.files.archives import Archives
 from taskd.client.files.parts import LARGE_BYTES
 from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.project.choice import WorkerSystems
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 from taskd.errors import InvalidRequest
 from tests.support.package_index import fill
 from tests.support.stage import needs_root
@@ -120,7 +120,7 @@ def test_taskdignore_adds_to_the_rules_of_git_and_overrides_them(root: Path) -> 
     fill(root, {".gitignore": "*.ini\n.env", ".taskdignore": "!local.ini\ndocs/\n.*ignore", ".env": ""})
     fill(root, {"local.ini": "", "other.ini": "", "docs/big.pdf": "", "main.py": "print()"})
     assert sent(send=["."]) == ["local.ini", "main.py"]
-    assert summary(inputs(send=["."])) == (
+    assert summary_text(inputs(send=["."])) == (
         "sending 2 files (7B); left out 5 ignored: .env, .gitignore, .taskdignore, docs/, …"
     )
 
@@ -301,7 +301,7 @@ def test_what_git_does_not_list_by_its_name_is_still_decided_rightly(root: Path)
 
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 def test_git_has_a_time_limit(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("taskd.client.files.ignore_rules.GIT_S_MAX", 0.5)
+    monkeypatch.setattr("taskd.client.files.ignore_rules.GIT_TIMEOUT_S", 0.5)
     git("init", "-q")
     os.mkfifo(".gitignore")
     with pytest.raises(InvalidRequest, match="git did not respond"):
@@ -330,9 +330,9 @@ def test_a_repository_cannot_run_a_program_by_lacking_an_object(root: Path, monk
 
 
 def test_an_id_from_the_daemon_cannot_forge_a_record(root: Path) -> None:
-    records = Records("test")
-    records.remember({'forged ["/home"]\nreal': 1})
-    assert (records.recall("forged"), records.recall_many(["forged", "real"])) == (None, {})
+    records = RecordCache("test")
+    records.put({'forged ["/home"]\nreal': 1})
+    assert (records.get("forged"), records.get_many(["forged", "real"])) == (None, {})
 
 
 def test_the_results_of_an_earlier_sweep_are_sent_only_if_they_are_named(root: Path) -> None:

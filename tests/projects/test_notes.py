@@ -10,7 +10,7 @@ import pytest
 
 from taskd.client import Client
 from taskd.client.project.choice import WorkerSystems
-from taskd.client.project.sent_project import sent_project
+from taskd.client.project.sent_project import prepare_project
 from tests.support.package_index import Index, Taskd, fill
 
 POINTER = """name: lab
@@ -25,7 +25,9 @@ dependencies:
 
 
 def shown(root: Path) -> int:
-    return len(sent_project(str(root), (), WorkerSystems(["3.11"]), paths=(), fetch=(), variables=()).notes.take_due())
+    return len(
+        prepare_project(str(root), (), WorkerSystems(["3.11"]), paths=(), fetch=(), variables=()).notes.take_due()
+    )
 
 
 def test_a_note_is_shown_once_for_each_cause(root: Path) -> None:

@@ -71,7 +71,7 @@ def test_the_environment_and_the_python_beside_the_list_count(root: Path, index:
 
 
 def test_a_large_rest_stays_unless_it_is_named_or_ignored(root: Path) -> None:
-    os.truncate(root / "data/in.txt", repository.REST_BYTES_MAX + 1)
+    os.truncate(root / "data/in.txt", repository.EXTRA_BYTES_MAX + 1)
     assert_sent_alone("more than 100 MB")
     assert inputs().notes.take_due() == []
     assert all(inputs(fetch=["../results"]).notes.take_due() for _ in range(2))
@@ -81,7 +81,7 @@ def test_a_large_rest_stays_unless_it_is_named_or_ignored(root: Path) -> None:
 
 
 def test_the_search_ends_at_its_limit(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repository, "REST_NAMES_MAX", 3)
+    monkeypatch.setattr(repository, "EXTRA_NAMES_MAX", 3)
     (root / "last").symlink_to("/etc")
     assert_sent_alone("more than 3 files")
 

@@ -12,7 +12,7 @@ import pytest
 
 from taskd.client.project.choice import WorkerSystems
 from taskd.client.project.discovery import find_project
-from taskd.client.project.environment import ProjectEnvironment, environment_of
+from taskd.client.project.environment import ProjectEnvironment, describe_environment
 from taskd.client.project.local_environment import find_environment
 from taskd.client.project.requirements import path_of_url
 from taskd.client.project.uv_commands import downloadable_pythons
@@ -36,13 +36,13 @@ def packages(index: Index) -> None:
 
 def environment(*words: str, pythons: tuple[str, ...] = ("3.11",)) -> ProjectEnvironment:
     wheelhouse = str(Path("wheelhouse").absolute()) if Path("wheelhouse").exists() else ""
-    found, _ = environment_of(find_project(str(Path.cwd()), words), wheelhouse, WorkerSystems(pythons))
+    found, _ = describe_environment(find_project(str(Path.cwd()), words), wheelhouse, WorkerSystems(pythons))
     assert found is not None
     return found
 
 
 def notes(*variables: str) -> list[str]:
-    _, found = environment_of(find_project(str(Path.cwd()), ()), "", WorkerSystems(["3.11"]), variables)
+    _, found = describe_environment(find_project(str(Path.cwd()), ()), "", WorkerSystems(["3.11"]), variables)
     return [note.text for note in found]
 
 

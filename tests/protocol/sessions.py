@@ -33,7 +33,7 @@ def opened(certified_roles: tuple[Role, ...] = ("worker",)) -> PeerSession:
     """A session after a good hello, with nothing left to send."""
     made = session(certified_roles=certified_roles)
     assert made.receive(hello(roles=certified_roles), 0.0) == []
-    made.to_send()
+    made.take_outgoing()
     return made
 
 

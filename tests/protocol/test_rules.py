@@ -11,7 +11,7 @@ import pytest
 from taskd.errors import ProtocolError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
-from taskd.protocol.session import BYTES_PER_S_MAX, GREETING_BYTES_MAX, WINDOW_S, Budget, PeerSession
+from taskd.protocol.session import BYTES_PER_S_MAX, GREETING_BYTES_MAX, WINDOW_S, PeerRateLimiter, PeerSession
 from tests.protocol.sessions import hello, opened
 from tests.protocol.sessions import session as greeting
 from tests.support.message_samples import ONE_OF_EACH
@@ -64,7 +64,7 @@ def test_claimed_roles_do_not_exceed_the_certificate() -> None:
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda it: type(it).__name__)
 def test_a_torrent_of_one_kind_ends_the_connection(message: msg.Message) -> None:
     kind = type(message)
-    budget = Budget(0.0)
+    budget = PeerRateLimiter(0.0)
     for _ in range(msg.MESSAGES_PER_S_MAX[kind]):
         budget.count_message(kind)
     with pytest.raises(ProtocolError, match=f"{kind.__name__} in a second"):
@@ -74,7 +74,7 @@ def test_a_torrent_of_one_kind_ends_the_connection(message: msg.Message) -> None
 
 
 def test_too_many_bytes_are_only_held_up() -> None:
-    budget = Budget(0.0)
+    budget = PeerRateLimiter(0.0)
     assert budget.count_bytes(BYTES_PER_S_MAX, 0.1) == 0.0
     assert budget.count_bytes(1, 0.25) == pytest.approx(0.75)
     assert budget.count_bytes(1, 1.0) == 0.0

@@ -26,7 +26,7 @@ from tests.support.message_samples import ONE_OF_EACH
 
 
 def sent(session: PeerSession) -> list[Message]:
-    return FrameReader().feed(b"".join(session.to_send()))
+    return FrameReader().feed(b"".join(session.take_outgoing()))
 
 
 # -- Greeting ----------------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_the_node_with_the_greater_id_rarely_pings() -> None:
     """Of two nodes the one with the greater id."""
     made = session(we=msgspec.structs.replace(WE, node_id=3))
     made.receive(hello(), 0.0)
-    made.to_send()
+    made.take_outgoing()
     now = 0.0
     asked = 0
     for number in range(1, 4 * MEASURE_HEARTBEATS + 1):

@@ -8,7 +8,7 @@ import pytest
 from taskd.errors import ProtocolError, Refused
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, NodeInfo
-from taskd.protocol.session import HELLO_TIMEOUT_S, PeerSession, Standing
+from taskd.protocol.session import HELLO_TIMEOUT_S, LeadershipStatus, PeerSession
 from taskd.protocol.versions import VersionRefusal
 
 LAB1 = NodeInfo(1, "lab1", ("scheduler",), b"w" * 16, 11, "0.9.0")
@@ -32,7 +32,7 @@ def leader() -> PeerSession:
         ("scheduler",),
         now=0.0,
         utc=lambda: 0.0,
-        standing=lambda: Standing(leads=True, may_lead=True),
+        leadership_status=lambda: LeadershipStatus(is_leader=True, may_lead=True),
         protocol=8,
     )
 
@@ -40,7 +40,7 @@ def leader() -> PeerSession:
 def test_the_bytes_that_another_version_gets_never_change() -> None:
     session = leader()
     assert session.receive(FUTURE_HELLO, 0.0) == []
-    hello, refusal = session.to_send()
+    hello, refusal = session.take_outgoing()
     assert hello[5:].startswith(HELLO_START)
     assert refusal == REFUSAL
 
@@ -56,7 +56,7 @@ def test_a_refusal_is_read_whatever_else_has_changed(piece_bytes: int) -> None:
 
     with pytest.raises(Refused, match="speaks version 99 of the protocol, and we speak 8: upgrade taskd here"):
         receive_in_pieces()
-    assert session.refusal == VersionRefusal(99, "7.0", "home", "lab2", leads=True, may_lead=False)
+    assert session.refusal == VersionRefusal(99, "7.0", "home", "lab2", is_leader=True, may_lead=False)
     assert session.peer is None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, is_entry, number_of
+from taskd.core.tasks.arrays import array_id, array_index_of, is_array_task
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, TaskState, encode
 from tests.support.core_world import World
 
@@ -24,4 +24,4 @@ def submit(
 
 
 def entries(world: World) -> dict[int, TaskState]:
-    return {number_of(id): TaskState(row.state) for id, row in world.hosts[1].rows.items() if is_entry(id)}
+    return {array_index_of(id): TaskState(row.state) for id, row in world.hosts[1].rows.items() if is_array_task(id)}

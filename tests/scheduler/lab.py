@@ -43,7 +43,7 @@ class Lab(World):
 
     def failing(self) -> list[int]:
         """The node ids of the workers that the status lists as failing."""
-        return [it.node_id for it in self.leader.failing_workers.listed()]
+        return [it.node_id for it in self.leader.failing_workers.reportable()]
 
     def why(self, task_id: bytes) -> WaitReason:
         return explain(self.scheduler, self.scheduler.task_cache.tasks[task_id])

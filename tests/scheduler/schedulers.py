@@ -24,7 +24,7 @@ def leaders(world: World) -> list[int]:
     return [
         node_id
         for node_id, host in world.hosts.items()
-        if host.exited is None and host.node.scheduler is not None and host.node.scheduler.leads
+        if host.exited is None and host.node.scheduler is not None and host.node.scheduler.is_leader
     ]
 
 

@@ -11,7 +11,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.archives import archives_of_task
 from taskd.core.tasks.retry import LOSSES_MAX
-from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_thousandths
+from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_milli_units
 from taskd.protocol import messages as msg
 from tests.scheduler.schedulers import cluster
 from tests.support.core_world import World, offer
@@ -36,7 +36,7 @@ def goes_on(world: World, task: bytes) -> bool:
 @pytest.mark.parametrize("outcome", [Outcome.OK, Outcome.TIMEOUT])
 def test_a_command_outlives_any_number_of_cuts_and_keeps_its_gpu(outcome: Outcome) -> None:
     world = World().cluster(offer=offer(gpus=1))
-    task, waiting = world.submit(2, resources={"gpus": to_thousandths(1)})
+    task, waiting = world.submit(2, resources={"gpus": to_milli_units(1)})
     for _ in range(LOSSES_MAX + 1):
         give_up(world, task)
         come_back(world)
@@ -112,7 +112,7 @@ def test_a_command_that_has_got_term_is_not_adopted() -> None:
     world = World().cluster()
     (task,) = world.submit()
     give_up(world, task)
-    world.post(11, ev.OfferChanged(offer(), ends_running=True))
+    world.post(11, ev.OfferChanged(offer(), stops_running=True))
     come_back(world)
     assert world.outcomes(task)[0] is Outcome.LOST
 
@@ -281,9 +281,9 @@ def test_nothing_is_decided_while_the_current_attempt_uploads_its_results(
 
 def take_snapshot(world: World, node_id: int) -> str:
     ((key, started_utc),) = world.hosts[node_id].began_utc.items()
-    copy = msg.CheckpointCopy(1, f"{node_id:064}", (), "0" * 64, 1, world.utc, world.utc - started_utc, False)
-    status = msg.CopyStatus(msg.AttemptOrigin("directory", "", ""), copy)
-    world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, copies=status)], []))
+    copy = msg.DirectorySnapshot(1, f"{node_id:064}", (), "0" * 64, 1, world.utc, world.utc - started_utc, False)
+    status = msg.SnapshotStatus(msg.AttemptOrigin("directory", "", ""), copy)
+    world.post(node_id, ev.Progressed([msg.AttemptStarted(key, started_utc, snapshots=status)], []))
     world.settle()
     return copy.index
 
@@ -302,9 +302,9 @@ def resumed_elsewhere() -> tuple[World, bytes, dict[int, str]]:
 
 def test_the_snapshot_of_the_survivor_is_kept_and_outranks_that_of_the_loser() -> None:
     world, task, snapshots = resumed_elsewhere()
-    assert snapshots[11] in archives_of_task(world.hosts[1].rows[task]).spare
+    assert snapshots[11] in archives_of_task(world.hosts[1].rows[task]).evictable
     come_back(world)
-    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {snapshots[11]}
+    assert archives_of_task(world.hosts[1].rows[task]).newest_snapshot_archives == {snapshots[11]}
 
 
 @pytest.mark.parametrize(("suspended_s", "winner"), [(0, 11), (1100, 12)])
@@ -314,7 +314,7 @@ def test_the_snapshot_of_an_attempt_that_has_ended_counts_as_work(suspended_s: f
     world.run(400)
     world.post(11, ev.SuspendMeasured(suspended_s))
     come_back(world)
-    assert archives_of_task(world.hosts[1].rows[task]).of_newest == {snapshots[winner]}
+    assert archives_of_task(world.hosts[1].rows[task]).newest_snapshot_archives == {snapshots[winner]}
     assert stopped(world) == ([] if winner == 11 else [11])
 
 

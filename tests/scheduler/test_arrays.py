@@ -10,7 +10,7 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.arrays import array_id, array_task_id
 from taskd.core.tasks.spec import ArraySpec, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import Overloaded
 from taskd.protocol.messages import Cancel
@@ -66,7 +66,7 @@ def test_no_more_run_at_once_than_wanted():
     array = submit(world, 5, max_concurrent=2)
     world.run(1.0)
     assert entries(world) == dict.fromkeys([1, 2], TaskState.RUNNING)
-    world.end(entry_id(array, 1))
+    world.end(array_task_id(array, 1))
     assert entries(world) == {1: TaskState.SUCCEEDED, 2: TaskState.RUNNING, 3: TaskState.RUNNING}
 
 
@@ -78,13 +78,13 @@ def test_a_new_leader_goes_on_where_the_last_one_was(monkeypatch):
     world.run(1.0)
     for _ in range(3):
         for number in [number for number, state in entries(world).items() if state is TaskState.RUNNING]:
-            world.end(entry_id(array, number))
+            world.end(array_task_id(array, number))
     world.crash(1)
     world.restart(1)
     world.work = always(Outcome.OK)
     world.run(30.0)
     for number in [number for number, state in entries(world).items() if state is TaskState.RUNNING]:
-        world.end(entry_id(array, number))
+        world.end(array_task_id(array, number))
     world.run(5.0)
     assert world.state(array) is TaskState.SUCCEEDED
     assert Counter(begin.spec.argv[1] for _, begin in world.started) == Counter(map(str, range(1, 41)))
@@ -96,12 +96,12 @@ def test_items_of_open_arrays_are_refused_beyond_the_memory_limit():
     world.run(1.0)
     world.crash(1)
     for number in (3, 4):  # As if a merge had broken off.
-        del world.hosts[1].rows[entry_id(array, number)]
+        del world.hosts[1].rows[array_task_id(array, number)]
     world.restart(1)
     world.work = always(Outcome.OK)
     world.run(30.0)
     for number in (1, 2):
-        world.end(entry_id(array, number))
+        world.end(array_task_id(array, number))
     world.run(5.0)
     assert entries(world) == dict.fromkeys(range(1, 7), TaskState.SUCCEEDED)
     assert world.state(array) is TaskState.SUCCEEDED
@@ -118,7 +118,7 @@ def test_a_cancelled_array_writes_no_more_and_ends_with_its_last_entry(monkeypat
     assert Counter(entries(world).values()) == {TaskState.CANCELLING: 2, TaskState.CANCELLED: 10}
     assert world.state(array) is TaskState.OPEN
     for number in (1, 2):
-        world.end(entry_id(array, number), Outcome.SIGNAL)
+        world.end(array_task_id(array, number), Outcome.SIGNAL)
     assert world.state(array) is TaskState.CANCELLED
     assert world.record(array).reason == "12 cancelled, 38 never started"
 
@@ -130,9 +130,9 @@ def test_an_array_and_its_entries_say_who_has_cancelled_them_unless_it_was_their
     world.run(1.0)
     world.ask(lambda call: ev.CancelRequested(call, [array], user=user))
     world.run(0.1)
-    world.ask(lambda call: ev.CancelRequested(call, [array, entry_id(array, 1)], user="eve"))  # too late to count
-    world.end(entry_id(array, 1), Outcome.SIGNAL)
-    records = [world.record(task) for task in (entry_id(array, 1), entry_id(array, 2), array)]
+    world.ask(lambda call: ev.CancelRequested(call, [array, array_task_id(array, 1)], user="eve"))  # too late to count
+    world.end(array_task_id(array, 1), Outcome.SIGNAL)
+    records = [world.record(task) for task in (array_task_id(array, 1), array_task_id(array, 2), array)]
     assert {(record.cancelled_by, record.reason_code) for record in records} == {(shown, shown and "administrator")}
     reasons = ["cancelled by dave"] * 2 + ["cancelled by dave; 2 cancelled"] if shown else ["", "", "2 cancelled"]
     assert [record.reason for record in records] == reasons
@@ -144,11 +144,11 @@ def test_entries_to_come_can_be_cancelled(monkeypatch):
     world = World().cluster()
     array = submit(world, 20)
     world.run(1.0)
-    wanted = [entry_id(array, number) for number in (10, 11, 99)]
+    wanted = [array_task_id(array, number) for number in (10, 11, 99)]
     assert world.cancel(*wanted) == wanted[:2]
     world.work = always(Outcome.OK)
     for number in (1, 2):
-        world.end(entry_id(array, number))
+        world.end(array_task_id(array, number))
     world.run(1.0)
     assert Counter(entries(world).values()) == {TaskState.SUCCEEDED: 18, TaskState.CANCELLED: 2}
     assert world.record(array).reason == "18 succeeded, 2 cancelled"
@@ -159,7 +159,7 @@ def test_too_many_failures_end_an_array():
     world.work = lambda begin: Outcome.EXIT_NONZERO if int(begin.spec.argv[1]) % 2 else None
     array = submit(world, 9, max_concurrent=1, max_failures=1)
     world.run(1.0)
-    world.end(entry_id(array, 2))
+    world.end(array_task_id(array, 2))
     world.run(1.0)
     assert world.state(array) is TaskState.FAILED
     assert world.record(array).reason == "1 succeeded, 2 failed, 6 never started"
@@ -191,14 +191,14 @@ def test_only_the_second_cancel_of_a_user_gives_up_the_files_of_entries() -> Non
     world = World().cluster(offer=offer(2))
     array = submit(world, 2, max_failures=0)
     world.run(1.0)
-    world.end(entry_id(array, 1), Outcome.EXIT_NONZERO)
+    world.end(array_task_id(array, 1), Outcome.EXIT_NONZERO)
     world.run(1.0)
-    assert world.state(entry_id(array, 2)) is TaskState.CANCELLING, "the leader itself has cancelled it"
+    assert world.state(array_task_id(array, 2)) is TaskState.CANCELLING, "the leader itself has cancelled it"
 
     world.cancel(array)
     assert cancelled_twice(world) == []
     world.cancel(array)
-    assert cancelled_twice(world) == [entry_id(array, 2)]
+    assert cancelled_twice(world) == [array_task_id(array, 2)]
 
 
 def test_a_cancel_that_reaches_further_than_the_first_gives_up_nothing() -> None:
@@ -210,4 +210,4 @@ def test_a_cancel_that_reaches_further_than_the_first_gives_up_nothing() -> None
     world.cancel(sweep, retry)
     assert cancelled_twice(world) == []
     world.cancel(sweep, retry)
-    assert cancelled_twice(world) == [entry_id(sweep, 1), entry_id(retry, 1)]
+    assert cancelled_twice(world) == [array_task_id(sweep, 1), array_task_id(retry, 1)]

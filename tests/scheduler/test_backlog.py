@@ -9,9 +9,9 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog
+from taskd.core.tasks.privilege_guards import SUBMITTERS_LABEL, privilege_guard_labels
 from taskd.core.tasks.spec import Condition, ExecTarget, Outcome, Record, TaskSpec, TaskState, encode
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
 from taskd.scheduler.disk import reads
 from taskd.scheduler.leader import task_cache
@@ -33,14 +33,14 @@ def in_memory(world: World) -> int:
 
 
 def ready(world: World) -> int:
-    return sum(world.scheduler.task_cache.queue.waiting().values())
+    return sum(world.scheduler.task_cache.queue.waiting_counts().values())
 
 
 def hire(world: World, slots: int = 2, node_id: int = 11, labels: dict[str, str] | None = None) -> list[bytes]:
     """Have a worker run everything at once, for as long as there is something; returns the order."""
     begun: list[bytes] = []
 
-    def work(begin: fx.Begin) -> Outcome:
+    def work(begin: fx.LaunchRequest) -> Outcome:
         begun.append(begin.key.task_id)
         return Outcome.OK
 
@@ -133,10 +133,10 @@ def test_tasks_that_a_worker_rejects_are_never_sent_to_it(world: World, is_resta
     if is_restarted:
         world.crash(1)
         world.restart(1)
-    guarded = guards(holds_scheduler_key=True, is_root=True)
+    guarded = privilege_guard_labels(holds_scheduler_key=True, is_root=True)
     assert sorted(hire(world, labels=guarded)) == own + calls  # Two owners take turns.
     assert {world.state(task) for task in others + foreign + unproven} == {TaskState.QUEUED}
-    assert hire(world, node_id=12, labels=guards(holds_scheduler_key=False, is_root=True)) == foreign
+    assert hire(world, node_id=12, labels=privilege_guard_labels(holds_scheduler_key=False, is_root=True)) == foreign
     assert hire(world, node_id=13, labels={SUBMITTERS_LABEL: "yes"}) == others
     assert hire(world, node_id=14) == unproven
 
@@ -153,7 +153,7 @@ def test_few_reads_run_at_a_time_for_any_number_of_classes(world: World, monkeyp
     assert in_memory(world) == 0
     sizes = []
     while world.held_reads:
-        assert len(world.held_reads) <= task_cache.PAGES_AT_ONCE
+        assert len(world.held_reads) <= task_cache.PAGE_READS_MAX
         ((_, effect), *_) = world.held_reads
         assert isinstance(effect, fx.ReadRows)
         sizes.append(len(effect.ids))
@@ -227,7 +227,7 @@ def test_concurrent_cancels_make_a_bounded_number_of_reads(world: World) -> None
         world.post(1, ev.CancelRequested(call, [task_id]))
     world.settle()
     while world.held_reads:
-        assert len(world.held_reads) <= reads.AT_ONCE_MAX
+        assert len(world.held_reads) <= reads.CONCURRENT_READS_MAX
         world.read()
         world.settle()
     assert [world.replies[1000 + place] for place in range(len(gone))] == [[task_id] for task_id in gone]
@@ -327,7 +327,7 @@ def test_a_standby_takes_over_a_long_queue() -> None:
     world.run(2)
     leader = world.hosts[2].node.scheduler
     assert leader is not None
-    assert (leader.leads, len(leader.task_cache)) == (True, 100)
+    assert (leader.is_leader, len(leader.task_cache)) == (True, 100)
     assert len(leader.task_cache.tasks) <= WINDOW
     assert hire(world) == ids
 

@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.arrays import array_index_of
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
-from taskd.core.tasks.spec import Outcome, Report, TaskState, encode, to_thousandths
+from taskd.core.tasks.spec import Outcome, Report, TaskState, encode, to_milli_units
 from taskd.protocol.messages import AttemptEnded
 from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX, PROBE_PAUSE_S_MAX, SUCCESSES_PER_PROBE
 from taskd.scheduler.leader.failing_workers import CALLS_LISTED_S
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
-from taskd.scheduler.leader.returns import GATEWAY_ERRORS_MAX
+from taskd.scheduler.leader.rejections import GATEWAY_ERRORS_MAX
 from taskd.scheduler.leader.start_backoff import FIRST_PAUSE_S, PAUSE_S_MAX
 from tests.scheduler.arrays import submit
 from tests.scheduler.lab import Lab
@@ -31,7 +31,7 @@ class ServiceLab(Lab):
         self.retry_after_s: float | None = None
         super().__init__(workers, slots=slots)
 
-    def _begin(self, node_id: int, host: Host, begin: fx.Begin) -> None:
+    def _begin(self, node_id: int, host: Host, begin: fx.LaunchRequest) -> None:
         if begin.spec.type == "command":
             super()._begin(node_id, host, begin)
             return
@@ -148,7 +148,7 @@ def test_calls_move_to_a_repaired_worker_when_the_other_one_breaks() -> None:
 @pytest.mark.parametrize("status", ["422", "500", "502"])
 def test_bad_inputs_do_not_delay_calls_while_one_worker_is_full(status: str) -> None:
     lab = ServiceLab(3)
-    lab.submit(resources={"cpus": to_thousandths(2)})
+    lab.submit(resources={"cpus": to_milli_units(2)})
     assert lab.failed(lab.call(40, name=status)) == 40
     assert lab.have_succeeded(lab.call())
     assert lab.failing() == []
@@ -158,7 +158,7 @@ def test_bad_inputs_do_not_wait_for_a_reserved_worker() -> None:
     lab = ServiceLab(2)
     lab.post(12, ev.OfferChanged(replace(offer(), labels={"node": "large"})))
     lab.submit(constraints=("node=large",))
-    lab.submit(constraints=("node=large",), resources={"cpus": to_thousandths(2)})
+    lab.submit(constraints=("node=large",), resources={"cpus": to_milli_units(2)})
     lab.run(1.0)
     assert lab.leader.rules.reservations.by_worker
     assert lab.failed(lab.call(40, name="500")) == 40
@@ -232,13 +232,13 @@ def test_failed_probes_do_not_hide_that_long_tasks_succeed_elsewhere() -> None:
     for _ in range(3):
         lab.run(200.0)
         lab.end_round(took_s=200.0)
-    assert [it.succeeds_elsewhere for it in lab.leader.failing_workers.listed()] == [True]
+    assert [it.succeeds_elsewhere for it in lab.leader.failing_workers.reportable()] == [True]
 
 
 @pytest.mark.parametrize("row", [1, 4, 10, 40])
 def test_a_third_of_bad_inputs_keeps_healthy_workers_busy(row: int) -> None:
     lab = Lab(2)
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if (number_of(begin.key.task_id) - 1) // row % 3 == 1 else None
+    lab.work = lambda begin: Outcome.EXIT_NONZERO if (array_index_of(begin.key.task_id) - 1) // row % 3 == 1 else None
     array = submit(lab, 120)
     for _ in range(22):  # 80 good tasks take 20 rounds.
         lab.run(200.0)
@@ -248,7 +248,7 @@ def test_a_third_of_bad_inputs_keeps_healthy_workers_busy(row: int) -> None:
 
 def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() -> None:
     lab = Lab(2, slots=1)
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if number_of(begin.key.task_id) in (2, 3, 4) else None
+    lab.work = lambda begin: Outcome.EXIT_NONZERO if array_index_of(begin.key.task_id) in (2, 3, 4) else None
     submit(lab, 12)
     lab.run(1.0)
     assert (lab.running(12), lab.failing()) == ([], [12])
@@ -259,7 +259,7 @@ def test_bad_inputs_idle_a_worker_for_at_most_a_minute_while_long_tasks_run() ->
 def test_bad_inputs_delay_a_sweep_only_linearly_while_the_other_worker_is_busy() -> None:
     lab = Lab(2, slots=1)
     lab.submit()
-    lab.work = lambda begin: Outcome.EXIT_NONZERO if number_of(begin.key.task_id) <= 9 else None
+    lab.work = lambda begin: Outcome.EXIT_NONZERO if array_index_of(begin.key.task_id) <= 9 else None
     submit(lab, 12)
     lab.run(6 * PROBE_PAUSE_S_MAX)
     assert lab.running(12)

@@ -9,11 +9,11 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import ready_queue
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState
 from taskd.scheduler.leader.avoidance import AVOID_S
 from taskd.scheduler.leader.breakers import FIRST_PAUSE_S_MAX
-from taskd.scheduler.leader.departures import RETURN_S
+from taskd.scheduler.leader.departures import RETURN_WINDOW_S
 from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.scheduler.arrays import entries, submit
 from tests.scheduler.lab import Lab
@@ -89,7 +89,7 @@ def test_a_retry_that_waits_can_be_cancelled() -> None:
     lab, task, _ = retry_that_waits()
     lab.cancel(task)
     assert lab.state(task) is TaskState.CANCELLED
-    assert lab.scheduler.task_cache.queue.waiting() == {}
+    assert lab.scheduler.task_cache.queue.waiting_counts() == {}
 
 
 # -- Arrays ------------------------------------------------------------------------------------------------------------
@@ -148,9 +148,9 @@ def test_probes_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20, owner="ann")
     lab.end_round()
-    (listed,) = lab.leader.failing_workers.listed()
+    (listed,) = lab.leader.failing_workers.reportable()
     assert (listed.node_id, listed.owner, listed.last_error) == (12, "ann", "exit nonzero")
-    assert lab.why(entry_id(array, 20)).reason == "WorkerExcluded"
+    assert lab.why(array_task_id(array, 20)).reason == "WorkerExcluded"
     assert "excluded because its last tasks failed there: node12" in lab.why(array).text
     for wait_s, starts in ((FIRST_PAUSE_S_MAX, 3), (2 * FIRST_PAUSE_S_MAX, 4)):
         lab.run(wait_s - 5)
@@ -206,7 +206,7 @@ def test_an_excluded_worker_is_used_when_the_healthy_one_does_not_come_back() ->
     submit(lab, 20)
     lab.end_round()
     lab.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
-    lab.run(RETURN_S - 5)
+    lab.run(RETURN_WINDOW_S - 5)
     assert lab.starts_on(12) == 5, "three failures and two probes"
     assert stalled_tasks(lab.leader, lab.utc) == []
     lab.run(10.0)
@@ -218,7 +218,7 @@ def test_entries_that_wait_at_healthy_workers_are_not_recalled_for_an_excluded_o
     submit(lab, 6)
     lab.end_round(took_s=0.1)
     lab.run(0.5)
-    assert lab.outcomes(lab.leader.registry.get_or_add(11).not_begun[0].id) == [None]
+    assert lab.outcomes(lab.leader.registry.get_or_add(11).unstarted_tasks[0].id) == [None]
 
 
 def test_cancelled_entries_are_not_failures() -> None:
@@ -243,4 +243,4 @@ def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
         lab.end(*lab.running(12), Outcome.EXIT_NONZERO, 0.005)
         lab.run(0.2)
     assert lab.failing() == [12]
-    assert lab.leader.registry.get_or_add(12).not_begun == []
+    assert lab.leader.registry.get_or_add(12).unstarted_tasks == []

@@ -6,20 +6,20 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.checkpoints import CopyId, after_repairs, is_settled, resume_state
+from taskd.core.tasks.checkpoints import SnapshotId, after_repairs, is_settled, resume_state
 from taskd.core.tasks.spec import (
     Attempt,
     FilesSpec,
-    KeptCopy,
     Outcome,
     Record,
     ResumeState,
+    SavedSnapshot,
     TaskSpec,
     UsedDirectory,
     decode_record,
     decode_spec,
 )
-from taskd.daemon.worker.checkpoint import may_be_damaged
+from taskd.daemon.worker.checkpoint import should_prefer_snapshot
 from taskd.files.directory_query import LastUse
 from taskd.protocol import messages as msg
 from taskd.scheduler.leader.placement_rules import REBOOT_S_MAX
@@ -40,12 +40,14 @@ def open_key(world: World, task: bytes) -> msg.AttemptKey:
     return world.record(task).attempts[-1].key(task)
 
 
-def copy_of(attempt: int, number: int, ran_s: float, *, is_final: bool = False) -> msg.CheckpointCopy:
-    return msg.CheckpointCopy(number, f"{attempt * 100 + number:064}", (), "0" * 64, 1, ran_s, ran_s, is_final)
+def copy_of(attempt: int, number: int, ran_s: float, *, is_final: bool = False) -> msg.DirectorySnapshot:
+    return msg.DirectorySnapshot(number, f"{attempt * 100 + number:064}", (), "0" * 64, 1, ran_s, ran_s, is_final)
 
 
 def report_of(key: msg.AttemptKey, number: int) -> msg.AttemptStarted:
-    return msg.AttemptStarted(key, 1.0, copies=msg.CopyStatus(IN_DIRECTORY, copy_of(key.number, number, 60 * number)))
+    return msg.AttemptStarted(
+        key, 1.0, snapshots=msg.SnapshotStatus(IN_DIRECTORY, copy_of(key.number, number, 60 * number))
+    )
 
 
 def take_copy(world: World, key: msg.AttemptKey, number: int) -> None:
@@ -57,7 +59,8 @@ def named(world: World, task: bytes, scheduler: int = 1) -> list[int]:
     """The copies in a row, newest first: 203 is the third of the second attempt."""
     row = world.hosts[scheduler].rows[task]
     return [
-        int(kept.copy.index) for kept in resume_state(task, decode_spec(row.spec), decode_record(row.record)).copies
+        int(kept.snapshot.index)
+        for kept in resume_state(task, decode_spec(row.spec), decode_record(row.record)).snapshots
     ]
 
 
@@ -72,26 +75,26 @@ def test_a_repair_counts_until_it_is_copied(world: World) -> None:
         return resume_state(task, decode_spec(world.hosts[1].rows[task].spec), world.record(task))
 
     world.cluster()
-    old = KeptCopy(copy_of(0, 1, 60), 60)
+    old = SavedSnapshot(copy_of(0, 1, 60), 60)
     failed = ResumeState(bytes(16), old, (old,), old, directories=(UsedDirectory("fence", 60, False),), work_s=60)
     (task,) = world.submit(files=FilesSpec(resume=True, inherited=after_repairs(failed, {"fence": 11})))
     assert (state().fallback, state().while_running) == (None, ())
-    started = msg.AttemptStarted(open_key(world, task), 1.0, copies=msg.CopyStatus(IN_DIRECTORY))
+    started = msg.AttemptStarted(open_key(world, task), 1.0, snapshots=msg.SnapshotStatus(IN_DIRECTORY))
     world.post(11, ev.Progressed([started], []))
     world.run(0.1)
     cut_power(world)
-    assert (state().only_on, [it.is_repaired for it in state().directories]) == (11, [True, True])
+    assert (state().required_worker, [it.is_repaired for it in state().directories]) == (11, [True, True])
     take_copy(world, open_key(world, task), 1)
-    assert (state().only_on, state().is_repaired) == (0, False)
+    assert (state().required_worker, state().is_repaired) == (0, False)
 
 
 def test_the_only_state_is_waited_for_while_its_worker_has_no_gpu_driver(world: World) -> None:
     healthy = replace(offer(), capacity={"cpus": 2000, "gpus": 1000}, labels={"gpu.memory": "24GiB"})
-    booting = replace(offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000, withheld_because="out of order")
+    booting = replace(offer(), capacity={"cpus": 2000, "gpus": 0}, excluded_gpus=1000, excluded_reason="out of order")
     world.cluster(workers=2, offer=healthy)
     world.post(11, ev.OfferChanged(booting))
     world.run(1)
-    old = KeptCopy(copy_of(0, 1, 60), 60)
+    old = SavedSnapshot(copy_of(0, 1, 60), 60)
     failed = ResumeState(bytes(16), old, (old,), old, directories=(UsedDirectory("fence", 60, False),), work_s=60)
     files = FilesSpec(resume=True, inherited=after_repairs(failed, {"fence": 11}))
     (task,) = world.submit(files=files, resources={"gpus": 1000}, constraints=("gpu.memory>=20GiB",))
@@ -113,7 +116,7 @@ def test_the_only_state_is_waited_for_while_its_worker_reboots(
         world.post(11, ev.StopRequested(5.0))
         world.settle()
     world.crash(11)
-    state = ResumeState(bytes(16), directories=(UsedDirectory("fence", 60, False),), only_on=11)
+    state = ResumeState(bytes(16), directories=(UsedDirectory("fence", 60, False),), required_worker=11)
     (task,) = world.submit(files=FilesSpec(resume=True, inherited=state))
     if has_new_leader:
         world.crash(1)
@@ -172,7 +175,7 @@ class Chain:
         copies = (copy_of(number, 1, copied_utc),) if copied_utc else ()
         if outcome is not Outcome.LOST:
             copies += (copy_of(number, 2, ran_s, is_final=True),)
-        attempt = Attempt(number, msg.Term(1, 1, 1), number, 11, 0, 0, ran_s, outcome, copies=copies, origin=origin)
+        attempt = Attempt(number, msg.Term(1, 1, 1), number, 11, 0, 0, ran_s, outcome, snapshots=copies, origin=origin)
         self.record.attempts.append(attempt)
         return resume_state(bytes(16), TaskSpec("command", files=RESUMING), self.record)
 
@@ -182,8 +185,8 @@ def test_an_early_failure_falls_back_on_the_last_copy_of_the_running_program_onc
     assert chain.run(5000, Outcome.EXIT_NONZERO, copied_utc=4950).fallback is None
     fallback = chain.run(10, Outcome.EXIT_NONZERO).fallback
     assert fallback is not None
-    assert int(fallback.copy.index) == 101
-    from_copy = msg.AttemptOrigin("copy", fallback.copy.index, "")
+    assert int(fallback.snapshot.index) == 101
+    from_copy = msg.AttemptOrigin("copy", fallback.snapshot.index, "")
     assert chain.run(100, Outcome.EXIT_NONZERO, 60, from_copy).fallback is None
     assert chain.run(100, Outcome.EXIT_NONZERO, 60).fallback is None
     chain.run(700, Outcome.TIMEOUT, 660)
@@ -211,14 +214,14 @@ def test_an_attempt_that_is_lost_before_its_start_leaves_the_fallback_as_it_was(
 def test_no_other_end_falls_back(copied_utc: float, ran_s: float, outcome: Outcome, is_cancelled: bool) -> None:
     chain = Chain()
     chain.run(5000, Outcome.TIMEOUT, copied_utc)
-    chain.record.cancel_wanted = is_cancelled
+    chain.record.cancel_requested = is_cancelled
     assert chain.run(ran_s, outcome).fallback is None
 
 
 def test_the_uncopied_work_of_a_lost_attempt_counts() -> None:
     chain = Chain()
-    assert chain.run(36_000, Outcome.LOST, copied_utc=60).only_on == 11
-    assert chain.run(30, Outcome.LOST, origin=msg.AttemptOrigin("directory", "", "", 35_000)).only_on == 11
+    assert chain.run(36_000, Outcome.LOST, copied_utc=60).required_worker == 11
+    assert chain.run(30, Outcome.LOST, origin=msg.AttemptOrigin("directory", "", "", 35_000)).required_worker == 11
     assert chain.run(30, Outcome.EXIT_NONZERO).fallback is None
 
 
@@ -236,15 +239,15 @@ def test_only_after_a_power_cut_a_recent_copy_wins(
     uncopied_s: int, is_lost: bool, has_booted: bool, is_clean: bool, is_replaced: bool
 ) -> None:
     use = LastUse(uncopied_s, has_booted, is_clean=is_clean)
-    assert may_be_damaged(UsedDirectoryView("", 0, is_lost), use) == is_replaced
+    assert should_prefer_snapshot(UsedDirectoryView("", 0, is_lost), use) == is_replaced
 
 
 def test_a_result_may_still_be_needed_if_its_attempt_is_lost_or_unknown() -> None:
     task = bytes(16)
     lost = Attempt(1, msg.Term(1, 1, 1), 1, 11, 1.0, outcome=Outcome.LOST)
     later = Attempt(2, msg.Term(1, 1, 1), 2, 12, 2.0)
-    later.copies = (msg.CheckpointCopy(1, "index", (), "output", 1, 1.0, 1000.0, is_final=False),)
-    result = CopyId(task.hex(), lost.key(task).fence, 0)
+    later.snapshots = (msg.DirectorySnapshot(1, "index", (), "output", 1, 1.0, 1000.0, is_final=False),)
+    result = SnapshotId(task.hex(), lost.key(task).fence, 0)
     assert not is_settled(result, [lost, later])
     assert not is_settled(result, [later])
     assert is_settled(result, [replace(lost, outcome=Outcome.OK), later])

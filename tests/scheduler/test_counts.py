@@ -13,7 +13,7 @@ def check(world: World) -> dict[str, int]:
     """The counts by state, once they are known to be right."""
     task_cache = world.scheduler.task_cache
     unfinished = [row for row in world.hosts[1].rows.values() if not TaskState(row.state).is_final]
-    found = Counter((TaskState(row.state).word, row.queue) for row in unfinished)
+    found = Counter((TaskState(row.state).display_name, row.queue) for row in unfinished)
     assert len(task_cache) == len(unfinished)
     assert task_cache.counts.as_dict() == dict(found), "nothing forgotten, nothing twice, no zeros"
     assert task_cache.counts.scheduling_classes == Counter(class_key(decode_spec(row.spec)) for row in unfinished)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.scheduler.disk import nodes
 from taskd.scheduler.leader.explain import explain
@@ -32,7 +32,7 @@ def test_the_task_waits_across_a_restart_until_its_worker_returns() -> None:
     world.kill(1)
     world.restart(1)
     world.run(60)
-    assert world.state(task).word == "waiting"
+    assert world.state(task).display_name == "waiting"
     assert "taskd node forget node11" in explain(world.scheduler, world.scheduler.task_cache.tasks[task]).text
     world.restart(11)
     assert (world.state(task), world.where(task)) == (TaskState.RUNNING, [11])
@@ -91,7 +91,7 @@ def test_the_worker_gets_a_grace_period_after_the_scheduler_has_returned() -> No
 
 
 def test_the_wait_ends_when_the_scheduler_is_no_longer_expected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "AWAY_MAX_S", 7200.0)
+    monkeypatch.setattr(nodes, "OUT_OF_SYNC_S_MAX", 7200.0)
     world, task = isolated(on_lost="fail")
     world.run(7000)
     assert world.state(task) is TaskState.DEFERRED
@@ -142,4 +142,6 @@ def test_deferred_entries_do_not_stall_their_sweep() -> None:
     world.work = lambda begin: Outcome.OK
     world.add(12, "worker")
     world.run(6)
-    assert [world.state(entry_id(array, number)).word for number in range(1, 6)] == ["waiting"] * 2 + ["succeeded"] * 3
+    assert [world.state(array_task_id(array, number)).display_name for number in range(1, 6)] == ["waiting"] * 2 + [
+        "succeeded"
+    ] * 3

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.spec import ArraySpec, Condition, FilesSpec, TaskSpec, TaskState, encode, to_thousandths
+from taskd.core.tasks.arrays import array_id, array_task_id
+from taskd.core.tasks.spec import ArraySpec, Condition, FilesSpec, TaskSpec, TaskState, encode, to_milli_units
 from taskd.protocol.messages import AttemptProgress, AttemptStarted
 from tests.scheduler.lab import Lab
 
@@ -32,10 +32,10 @@ class FileLab(Lab):
         array = array_id(self.fresh_id(), bytes(range(16)))
         self.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
         self.run(1.0)
-        return [entry_id(array, number) for number in range(1, count + 1)]
+        return [array_task_id(array, number) for number in range(1, count + 1)]
 
 
-@pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_thousandths(1)}}, {"exclusive": True}])
+@pytest.mark.parametrize("options", [{}, {"resources": {"cpus": to_milli_units(1)}}, {"exclusive": True}])
 def test_a_delivery_frees_its_slot_up_to_the_bound_of_its_owner(options: dict[str, Any]) -> None:
     lab = FileLab(1, slots=1)
     first, second, third, _ = lab.submit(4, files=FETCH, **options)
@@ -61,7 +61,7 @@ def test_limits_and_dependencies_wait_until_the_files_are_stored() -> None:
 
 def test_results_without_room_stop_only_tasks_of_their_owner_that_return_files() -> None:
     lab = FileLab(1, slots=2)
-    first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_thousandths(2)})
+    first, second = lab.submit(2, owner="ann", files=FETCH, resources={"cpus": to_milli_units(2)})
     lab.deliver(first, is_store_full=True)
     others = [*lab.submit(owner="ann"), *lab.submit(owner="bob", files=FETCH)]
     lab.run(5.0)

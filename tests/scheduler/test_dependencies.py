@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Condition, Outcome, TaskState
 from taskd.scheduler.leader.explain import explain
 from tests.scheduler.arrays import entries, submit
@@ -76,10 +76,10 @@ def test_a_task_does_not_wait_for_one_that_does_not_exist(world: World) -> None:
 def test_a_report_waits_for_all_entries_of_an_array(world: World) -> None:
     array = submit(world, 3)
     (report,) = world.submit(after=after(array))
-    (peek,) = world.submit(after=after(entry_id(array, 2)))
+    (peek,) = world.submit(after=after(array_task_id(array, 2)))
     for number in (1, 2, 3):
         assert world.state(report) is TaskState.WAITING
-        world.end(entry_id(array, number))
+        world.end(array_task_id(array, number))
         assert (world.state(peek) is TaskState.WAITING) == (number < 2)
     assert world.state(report) is TaskState.RUNNING
 
@@ -94,10 +94,10 @@ def test_an_array_can_wait_too_and_its_entries_with_it(world: World) -> None:
 
 def test_an_entry_that_was_never_created_ends_its_dependents(world: World) -> None:
     array = submit(world, 100, max_concurrent=1)
-    (task,) = world.submit(after=after(entry_id(array, 50)))
+    (task,) = world.submit(after=after(array_task_id(array, 50)))
     world.cancel(array)
     assert world.state(task) is TaskState.WAITING
-    world.end(entry_id(array, 1), Outcome.SIGNAL)
+    world.end(array_task_id(array, 1), Outcome.SIGNAL)
     assert world.state(task) is TaskState.CANCELLED
 
 
@@ -128,8 +128,8 @@ def test_dependencies_of_an_unfinished_task_are_not_purged() -> None:
     (first,) = world.submit()
     array = submit(world, 2)
     world.end(first)
-    world.end(entry_id(array, 1))
-    world.end(entry_id(array, 2))
+    world.end(array_task_id(array, 1))
+    world.end(array_task_id(array, 2))
     (report,) = world.submit(after=after(first, array))
     world.run(300.0)
     assert first in world.hosts[1].rows

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.tasks.spec import ExecTarget, TaskState
-from taskd.protocol.messages import ClosedBy
+from taskd.protocol.messages import UnavailableCode
 from taskd.scheduler.leader.exec_placement import EXEC_TASKS_MAX
 from tests.support.core_world import World, offer
 
@@ -15,9 +15,11 @@ WORKER = 11
 TARGET = ExecTarget(bytes(16), "")
 
 
-def with_closed_worker(closed_by: ClosedBy = "disk") -> World:
+def with_closed_worker(closed_by: UnavailableCode = "disk") -> World:
     world = World().cluster(workers=0)
-    world.add(WORKER, "worker", offer=replace(offer(gpus=1), slots=0, closed="closed", closed_by=closed_by))
+    world.add(
+        WORKER, "worker", offer=replace(offer(gpus=1), slots=0, unavailable_reason="closed", unavailable_code=closed_by)
+    )
     world.run(5)
     return world
 
@@ -36,7 +38,7 @@ def test_exec_passes_the_tasks_that_wait_for_space() -> None:
 
 
 @pytest.mark.parametrize("closed_by", ["pause", "fault", "hours"])
-def test_exec_waits_for_a_worker_that_is_closed_for_another_reason(closed_by: ClosedBy) -> None:
+def test_exec_waits_for_a_worker_that_is_closed_for_another_reason(closed_by: UnavailableCode) -> None:
     world = with_closed_worker(closed_by)
     assert states(world, world.submit(exec_of=TARGET)) == [TaskState.QUEUED]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from taskd.core.epochs import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
-from taskd.core.events import VersionRefused
+from taskd.core.epochs import EPOCH_CEILING, EPOCH_JUMP_MAX, EPOCH_MAX
+from taskd.core.events import VersionRejected
 from taskd.protocol.messages import Leading, Role, Term
 from taskd.scheduler.election.election import DENIED_WAIT_S, GRANT_S, JOIN_S, LOST_WAIT_S, REPORT_WAIT_S, Election
-from taskd.scheduler.election.other_versions import REFUSAL_VALID_S
+from taskd.scheduler.election.other_versions import REJECTION_VALID_S
 from tests.support.core_world import info
 
 LATER = 100.0 + JOIN_S
@@ -40,10 +40,10 @@ def test_a_scheduler_does_not_claim_during_the_join_period(election: Election) -
 
 
 def test_an_empty_disk_is_given_as_the_reason_for_no_leader(election: Election) -> None:
-    assert "looking for each other" in election.why_no_leader(100.0)
+    assert "looking for each other" in election.no_leader_reason(100.0)
     election.join(100.0, 10.0)
-    assert "disk is empty or was restored: it will lead in 8 s" in election.why_no_leader(102.0)
-    assert "looking for each other" in election.why_no_leader(109.9)
+    assert "disk is empty or was restored: it will lead in 8 s" in election.no_leader_reason(102.0)
+    assert "looking for each other" in election.no_leader_reason(109.9)
 
 
 def test_a_stalled_scheduler_repeats_the_join_period(election: Election) -> None:
@@ -183,11 +183,11 @@ def test_a_node_without_an_epoch_accepts_any_plausible_epoch(election: Election)
 
 
 def test_a_greater_term_always_exists(election: Election) -> None:
-    election.greatest_term = Term(EPOCH_TOP - 1, 9, 1)
+    election.greatest_term = Term(EPOCH_CEILING - 1, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
-        election.on_leading(9, Leading(Term(EPOCH_TOP + 1, 9, 1)), is_proven=True)
-    assert msgspec.convert(msgspec.to_builtins(election.next_term()), Term).epoch == EPOCH_TOP
+        election.on_leading(9, Leading(Term(EPOCH_CEILING + 1, 9, 1)), is_proven=True)
+    assert msgspec.convert(msgspec.to_builtins(election.next_term()), Term).epoch == EPOCH_CEILING
 
 
 def test_an_unsigned_term_from_a_worker_is_ignored(election: Election) -> None:
@@ -207,17 +207,17 @@ def test_a_silent_peer_delays_a_claim_only_briefly(election: Election) -> None:
 
 def refuse(election: Election, now: float, *, is_newer: bool, leads: bool, may_lead: bool = True) -> None:
     """Scheduler 2 has another version, and answers."""
-    event = VersionRefused(2, "lab2", is_scheduler=True, is_newer=is_newer, leads=leads, may_lead=may_lead)
-    election.other_versions.on_refused(event, now)
+    event = VersionRejected(2, "lab2", is_scheduler=True, is_newer=is_newer, is_leader=leads, may_lead=may_lead)
+    election.other_versions.on_rejected(event, now)
 
 
 def test_a_leader_of_another_version_counts_until_its_answer_expires(election: Election) -> None:
     refuse(election, LATER, is_newer=False, leads=True)
-    assert election.why_no_leader(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
+    assert election.no_leader_reason(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
     refuse(election, LATER + 1, is_newer=False, leads=False)
     assert not election.may_claim(LATER + 1), "it may have handed over to a scheduler that has not answered yet"
-    assert election.next_deadline(LATER + 1) == LATER + REFUSAL_VALID_S
-    assert election.may_claim(LATER + REFUSAL_VALID_S)
+    assert election.next_deadline(LATER + 1) == LATER + REJECTION_VALID_S
+    assert election.may_claim(LATER + REJECTION_VALID_S)
 
 
 def test_without_a_leader_only_a_newer_version_is_waited_for_and_only_until_it_stops(election: Election) -> None:

@@ -12,7 +12,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState, decode_spec, encode
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import TaskRow
-from taskd.scheduler.replication.row_checks import first_problem
+from taskd.scheduler.replication.row_checks import validate_rows
 from tests.scheduler.schedulers import cluster, leaders, submit
 from tests.support.core_world import World, offer
 from tests.support.store_samples import node_row
@@ -65,17 +65,17 @@ BAD: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
 
 
 def test_valid_rows_are_accepted(row: TaskRow) -> None:
-    assert first_problem([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
+    assert validate_rows([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_invalid_rows_are_refused_with_the_reason(row: TaskRow, name: str) -> None:
     spoil, why = BAD[name]
-    assert why in first_problem([row, spoil(row)], [])
+    assert why in validate_rows([row, spoil(row)], [])
 
 
 def test_a_node_row_with_a_nan_time_is_refused() -> None:
-    assert "node '7'" in first_problem([], [node_row(msg.NodeRow(7, "seven", ("worker",), None, NAN))])
+    assert "node '7'" in validate_rows([], [node_row(msg.NodeRow(7, "seven", ("worker",), None, NAN))])
 
 
 @pytest.mark.parametrize("name", BAD)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, to_thousandths
+from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, to_milli_units
 from taskd.protocol.messages import AttemptKey, HandlerInfo, Term
 from taskd.worker.state.run_queue import RunQueue
 from tests.support.core_world import World, offer
@@ -20,7 +20,7 @@ def world() -> World:
 
 def test_an_exclusive_task_waits_for_an_empty_worker_and_keeps_it(world: World) -> None:
     (first,) = world.submit()
-    (alone,) = world.submit(resources={"cpus": to_thousandths(1)}, exclusive=True)
+    (alone,) = world.submit(resources={"cpus": to_milli_units(1)}, exclusive=True)
     (later,) = world.submit()
     assert [world.state(alone), world.state(later)] == [TaskState.QUEUED, TaskState.QUEUED]
     world.end(first)
@@ -45,11 +45,11 @@ def test_short_calls_and_an_exclusive_task_never_run_together() -> None:
     run_queue = RunQueue(replace(offer(4), handlers=(HandlerInfo("call", b"{}"),)))
     run_queue.record_duration("call", 0.0001)
     call = TaskSpec("call")
-    alone = TaskSpec("command", resources={"cpus": to_thousandths(1)}, exclusive=True)
+    alone = TaskSpec("command", resources={"cpus": to_milli_units(1)}, exclusive=True)
     for number, (first, second) in enumerate([(call, alone), (alone, call)]):
         for attempt, spec in enumerate((first, second)):
             run_queue.add(AttemptKey(bytes([number] * 16), attempt, Term(1, 1, 1), 1), spec)
         for spec in (first, second):
-            ((key, started, allocation),) = run_queue.take_fitting(0)
+            ((key, started, allocation),) = run_queue.take_startable(0)
             assert started.type == spec.type
             run_queue.release(key, allocation)

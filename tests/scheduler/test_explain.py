@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.privilege_guards import SUBMITTERS_LABEL, privilege_guard_labels
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import ServiceInfo
 from taskd.scheduler.leader.explain import WaitReason, WorkerFit, explain
@@ -44,11 +44,11 @@ def test_between_two_attempts(world: World) -> None:
 
 
 def test_a_worker_that_rejects_a_task_says_what_to_do(world: World) -> None:
-    world.cluster(offer=replace(offer(), labels=guards(holds_scheduler_key=True, is_root=False)))
+    world.cluster(offer=replace(offer(), labels=privilege_guard_labels(holds_scheduler_key=True, is_root=False)))
     (task,) = world.submit(origin="worker")
     assert why(world, task).reason == "NoMatchingNode"
-    assert why(world, task).text.endswith(f"node11 {fit(world, task).why}")
-    assert (fit(world, task).ever, "task_user" in fit(world, task).why) == (False, True)
+    assert why(world, task).text.endswith(f"node11 {fit(world, task).reason}")
+    assert (fit(world, task).ever, "task_user" in fit(world, task).reason) == (False, True)
 
 
 def test_a_worker_that_runs_tasks_as_their_submitters_names_both_ways_out(world: World) -> None:
@@ -151,9 +151,9 @@ def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000, "gpus": 1500})
     assert why(world, task).reason == "NoMatchingNode"
     assert not fit(world, task).ever
-    assert fit(world, task).why == "has no GPU (the task needs 1.5), has 4.0 GiB of memory (the task needs 8.0 GiB)"
+    assert fit(world, task).reason == "has no GPU (the task needs 1.5), has 4.0 GiB of memory (the task needs 8.0 GiB)"
     advice = "If taskd has not found the GPUs of a machine, set [worker] gpus there"
-    assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}. {advice}"
+    assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).reason}. {advice}"
 
 
 def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: World) -> None:
@@ -185,7 +185,7 @@ def test_labels_that_no_worker_has(world: World) -> None:
     world.cluster()
     (task,) = world.submit(constraints=("zone=a", "!gpu"))
     assert why(world, task).reason == "NoMatchingNode"
-    assert fit(world, task).why == "does not meet: zone=a"
+    assert fit(world, task).reason == "does not meet: zone=a"
 
 
 def test_all_slots_busy(world: World) -> None:
@@ -212,7 +212,7 @@ def test_a_resource_that_is_in_use(world: World) -> None:
     world.submit(resources={"gpus": 1500})
     _, task = world.submit(2, resources={"gpus": 1000})  # The first one has the reservation.
     assert why(world, task).reason == "Resources"
-    assert fit(world, task).why == "has 0.5 GPUs free"
+    assert fit(world, task).reason == "has 0.5 GPUs free"
 
 
 def test_short_tasks_still_wait_for_a_resource_in_use(world: World) -> None:
@@ -230,7 +230,7 @@ def test_a_share_of_cpus_that_is_in_use(world: World) -> None:
     world.submit(resources={"cpus": 1500})
     (task,) = world.submit()
     assert why(world, task).reason == "Resources"
-    assert fit(world, task).why == "has 0.5 CPUs free"
+    assert fit(world, task).reason == "has 0.5 CPUs free"
 
 
 def test_drained_and_gone(world: World) -> None:
@@ -243,7 +243,7 @@ def test_drained_and_gone(world: World) -> None:
         "every worker that could run it is drained",
     )
     assert fit(world, task, 11) == WorkerFit(11, "node11", False, True, "is drained: new disk")
-    assert fit(world, task, 12).why == "is drained"
+    assert fit(world, task, 12).reason == "is drained"
     world.cut(1, 12)
     assert fit(world, task, 12) == WorkerFit(12, "node12", False, True, "is not connected", is_connected=False)
 
@@ -295,7 +295,7 @@ def test_explain_changes_no_state(world: World) -> None:
 
 
 def test_a_closed_worker_says_why_and_until_when(world: World) -> None:
-    world.cluster(offer=replace(offer(), slots=0, closed="paused by alice until 17:30"))
+    world.cluster(offer=replace(offer(), slots=0, unavailable_reason="paused by alice until 17:30"))
     (task,) = world.submit()
     assert why(world, task).reason == "WorkerClosed"
     assert why(world, task).text == "node11 is paused by alice until 17:30"
@@ -357,7 +357,7 @@ def test_a_size_cannot_be_compared_with_a_bare_number(world: World) -> None:
 def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
     world.cluster(
         offer=replace(
-            offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000, withheld_because="in use outside taskd"
+            offer(), capacity={"cpus": 2000, "gpus": 0}, excluded_gpus=1000, excluded_reason="in use outside taskd"
         )
     )
     (task,) = world.submit(resources={"gpus": 1000})

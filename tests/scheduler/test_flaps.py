@@ -4,40 +4,40 @@ from __future__ import annotations
 
 import pytest
 
-from taskd.scheduler.replication.flaps import KEPT_S, STEADY_S, WAIT_MAX_S, Flaps
+from taskd.scheduler.replication.flaps import HISTORY_S, STEADY_S, WAIT_MAX_S, FlapDetector
 
 
 @pytest.mark.parametrize(
     ("times", "wait_s"), [(0, 10.0), (1, 10.0), (2, 20.0), (3, 40.0), (9, WAIT_MAX_S), (99, WAIT_MAX_S)]
 )
 def test_each_flap_doubles_the_wait(times: int, wait_s: float) -> None:
-    flaps = Flaps()
+    flaps = FlapDetector()
     for number in range(times):
         flaps.record_disconnect(7, float(number))
-    assert flaps.wait_s(7, float(times), 10.0) == wait_s
-    assert flaps.wait_s(8, float(times), 10.0) == 10.0
+    assert flaps.leadership_delay_s(7, float(times), 10.0) == wait_s
+    assert flaps.leadership_delay_s(8, float(times), 10.0) == 10.0
 
 
 def test_flaps_are_forgotten_after_an_hour() -> None:
-    flaps = Flaps()
+    flaps = FlapDetector()
     flaps.record_disconnect(7, 0.0)
     flaps.record_disconnect(7, 1.0)
-    assert flaps.wait_s(7, KEPT_S - 1, 10.0) == 20.0
-    assert flaps.wait_s(7, KEPT_S + 1, 10.0) == 10.0
-    flaps.record_disconnect(7, 2 * KEPT_S)
-    assert flaps.wait_s(7, 2 * KEPT_S, 10.0) == 10.0
+    assert flaps.leadership_delay_s(7, HISTORY_S - 1, 10.0) == 20.0
+    assert flaps.leadership_delay_s(7, HISTORY_S + 1, 10.0) == 10.0
+    flaps.record_disconnect(7, 2 * HISTORY_S)
+    assert flaps.leadership_delay_s(7, 2 * HISTORY_S, 10.0) == 10.0
 
 
 def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
-    flaps = Flaps()
+    flaps = FlapDetector()
     for _ in range(5):
         flaps.record_disconnect(7, 0.0)
-    assert flaps.wait_s(7, 1.0, 3600.0) == 3600.0
-    assert flaps.wait_s(7, 1.0, 0.0) == 0.0
+    assert flaps.leadership_delay_s(7, 1.0, 3600.0) == 3600.0
+    assert flaps.leadership_delay_s(7, 1.0, 0.0) == 0.0
 
 
 def test_a_peer_flaps_after_many_losses_until_it_is_steady() -> None:
-    flaps = Flaps()
+    flaps = FlapDetector()
     for now in (0.0, 12.0, 24.0, 36.0):
         flaps.record_disconnect(7, now)
         assert not flaps.is_flapping(7, now), "a few restarts"

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.spec import TaskSpec, TaskState, to_thousandths
+from taskd.core.tasks.spec import TaskSpec, TaskState, to_milli_units
 from taskd.scheduler.leader.stalls import STALLED_S, stalled_tasks
 from tests.scheduler.lab import Lab
 from tests.support.core_world import offer
@@ -26,7 +26,7 @@ def gpu_lab(gpus: int = 2, slots: int = 8) -> Lab:
 
 def train(lab: Lab, gpus: float, count: int = 1, cpus: float = 0) -> list[bytes]:
     amounts = {"gpus": gpus, "cpus": cpus}
-    return lab.submit(count, resources={name: to_thousandths(amount) for name, amount in amounts.items() if amount})
+    return lab.submit(count, resources={name: to_milli_units(amount) for name, amount in amounts.items() if amount})
 
 
 def card_loads(lab: Lab, node_id: int = WORKER) -> Counter[str]:
@@ -71,7 +71,7 @@ def test_explain_counts_the_whole_cards() -> None:
     lab.end(filler, took_s=2.0)
     train(lab, 2)
     (later,) = train(lab, 2)
-    assert lab.why(later).fits[0].why == "has 2 GPUs free in total, but only 1 whole GPU"
+    assert lab.why(later).fits[0].reason == "has 2 GPUs free in total, but only 1 whole GPU"
 
 
 def test_a_task_goes_to_another_worker_that_has_a_free_card() -> None:
@@ -103,7 +103,7 @@ def test_a_stream_of_shares_does_not_starve_a_task_that_needs_a_whole_card() -> 
 
 def test_a_share_does_not_take_the_card_that_an_earlier_task_needs() -> None:
     lab = gpu_lab(2, slots=8)
-    (hog,) = lab.submit(resources={"cpus": to_thousandths(4)})
+    (hog,) = lab.submit(resources={"cpus": to_milli_units(4)})
     train(lab, 0.6)
     (large,) = train(lab, 0.7, cpus=5)
     (later,) = train(lab, 0.5)  # The three shares add up to less than two cards.
@@ -114,7 +114,7 @@ def test_a_share_does_not_take_the_card_that_an_earlier_task_needs() -> None:
 
 def test_a_prefetched_share_waits_for_a_card_and_is_recalled() -> None:
     lab = gpu_lab()
-    spec = TaskSpec("command", resources={"gpus": to_thousandths(0.6)})
+    spec = TaskSpec("command", resources={"gpus": to_milli_units(0.6)})
     lab.scheduler.task_cache.queue.class_of(spec).record_duration(0.01)
     *_, third = train(lab, 0.6, 3)
     assert lab.why(third).text == "it waits at node11 for free gpus"
@@ -134,7 +134,7 @@ def test_a_task_keeps_its_card_when_cards_are_renumbered() -> None:
 def test_a_withheld_card_gets_no_further_share() -> None:
     lab = gpu_lab()
     train(lab, 0.5)
-    withheld = replace(offer(8, gpus=1.5), devices={"gpus": ("1",)}, draining_gpus=500, withheld_gpus=500)
+    withheld = replace(offer(8, gpus=1.5), devices={"gpus": ("1",)}, draining_gpus=500, excluded_gpus=500)
     lab.post(WORKER, ev.OfferChanged(withheld))
     train(lab, 0.5, 3)
     assert card_loads(lab) == {"0": 500, "1": 1000}
@@ -143,7 +143,7 @@ def test_a_withheld_card_gets_no_further_share() -> None:
 def test_other_named_devices_are_shared_in_the_same_way() -> None:
     lab = Lab(0)
     lab.add(WORKER, "worker", offer=replace(offer(8, **{"fpga-x": 2}, tape=9), devices={"fpga-x": ("a", "b")}))
-    lab.submit(3, resources={"fpga-x": to_thousandths(0.6), "tape": to_thousandths(1)})
+    lab.submit(3, resources={"fpga-x": to_milli_units(0.6), "tape": to_milli_units(1)})
     assert [begin.spec.env for _, begin in lab.started] == [{"TASKD_RESOURCE_FPGA_X": name} for name in "ab"]
 
 

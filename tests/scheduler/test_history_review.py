@@ -7,9 +7,9 @@ import pytest
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.history import HAS_FILES
-from taskd.core.tasks.spec import FilesSpec, LeftFiles, Outcome, Report, ReturnedFiles
+from taskd.core.tasks.spec import FilesSpec, LeftoverFiles, Outcome, Report, ReturnedFiles
 from taskd.scheduler.leader import history_review, purge
 from tests.support.core_world import World
 
@@ -19,7 +19,7 @@ LATE_S = 80.0  # Stamps, reviews and purges each come at intervals.
 ROWS_MAX = 10
 SETTINGS = SchedulerSettings(finished_age_max_s=AGE_S, history_age_max_s=YEAR_S, history_rows_max=ROWS_MAX)
 RETURNED = Report(files=ReturnedFiles("0" * 64, 1, 1))
-LEFT = Report(left=LeftFiles(1, 1, 1, is_notable=False))
+LEFT = Report(leftover=LeftoverFiles(1, 1, 1, is_significant=False))
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def finished(world: World, report: Report = RETURNED, took_s: float = 0.0, **opt
 def finished_sweep(world: World, count: int, last: Report = RETURNED, **options: object) -> set[bytes]:
     """The array and its entries. Only the last entry has a report."""
     array = world.submit_array(count, **options)
-    entries = [entry_id(array, number) for number in range(1, count + 1)]
+    entries = [array_task_id(array, number) for number in range(1, count + 1)]
     for entry in entries:
         world.end(entry, report=last if entry == entries[-1] else None)
     return {array, *entries}
@@ -92,7 +92,7 @@ def test_each_owner_keeps_the_newest_rows_and_only_whole_sweeps(world: World) ->
 def test_the_same_sweeps_stay_if_they_are_judged_in_several_steps(
     world: World, monkeypatch: pytest.MonkeyPatch, sweeps_in_a_step: int
 ) -> None:
-    monkeypatch.setattr(history_review, "ROWS_AT_ONCE", sweeps_in_a_step)
+    monkeypatch.setattr(history_review, "BATCH_ROWS", sweeps_in_a_step)
     monkeypatch.setattr(purge, "ARRAYS_MAX", sweeps_in_a_step)
     notable = []
     for _ in range(5):
@@ -119,11 +119,11 @@ def test_tasks_without_files_do_not_displace_a_result(world: World) -> None:
 
 def test_a_cancelled_sweep_counts_with_the_rows_that_it_has(world: World) -> None:
     array = world.submit_array(1000, max_concurrent=1)
-    world.end(entry_id(array, 1), report=RETURNED)
+    world.end(array_task_id(array, 1), report=RETURNED)
     world.cancel(array)
-    world.end(entry_id(array, 2), Outcome.SIGNAL)
+    world.end(array_task_id(array, 2), Outcome.SIGNAL)
     world.run(4 * AGE_S)
-    assert entry_id(array, 1) in listed(world)
+    assert array_task_id(array, 1) in listed(world)
 
 
 def test_an_old_task_records_its_retry_which_stays_too(world: World) -> None:
@@ -150,5 +150,5 @@ def test_the_history_is_read_once_a_day(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(world.hosts[1], "read", lambda effect: reads.append(effect) or read(effect))
     for _ in range(48):
         world.leap(3600.0)
-    assert sum(isinstance(it, fx.ReadNotable) and it.notability == HAS_FILES for it in reads) == 2
-    assert sum(isinstance(it, fx.ReadOld) and not it.after for it in reads) == 2
+    assert sum(isinstance(it, fx.ReadRetained) and it.notability == HAS_FILES for it in reads) == 2
+    assert sum(isinstance(it, fx.ReadExpired) and not it.after for it in reads) == 2

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.job_numbers import COUNTS, FIRST, SLURM_JOB, job_number, later_number
+from taskd.core.tasks.arrays import array_id, array_task_id
+from taskd.core.tasks.job_numbers import COUNTER_PERIOD, FIRST_JOB_NUMBER, SLURM_JOB, job_number, later_job_number
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_spec, encode
 from tests.scheduler.schedulers import cluster, leaders
 from tests.support.core_world import World
@@ -40,21 +40,29 @@ def heal(world: World) -> None:
 def test_only_slurm_jobs_get_numbers(world: World):
     first = sbatch(world, 1)
     (other,) = world.submit()
-    assert (first, world.hosts[1].rows[other].job_number, sbatch(world, 1)) == (FIRST, 0, FIRST + 10)
+    assert (first, world.hosts[1].rows[other].job_number, sbatch(world, 1)) == (
+        FIRST_JOB_NUMBER,
+        0,
+        FIRST_JOB_NUMBER + 10,
+    )
 
 
 def test_the_next_leader_continues_the_count(world: World):
     sbatch(world, 1)
     world.crash(1)
     world.run(10.0)
-    assert sbatch(world, 2) == FIRST + 11
+    assert sbatch(world, 2) == FIRST_JOB_NUMBER + 11
 
 
 def test_two_leaders_give_different_numbers_and_the_greater_count_wins(world: World):
     divide(world)
-    assert [sbatch(world, 1), sbatch(world, 2), sbatch(world, 2)] == [FIRST, FIRST + 1, FIRST + 11]
+    assert [sbatch(world, 1), sbatch(world, 2), sbatch(world, 2)] == [
+        FIRST_JOB_NUMBER,
+        FIRST_JOB_NUMBER + 1,
+        FIRST_JOB_NUMBER + 11,
+    ]
     heal(world)
-    assert sbatch(world, 1) == FIRST + 20
+    assert sbatch(world, 1) == FIRST_JOB_NUMBER + 20
 
 
 @pytest.mark.parametrize(("silent", "answering"), [(1, 2), (2, 1)])
@@ -71,14 +79,14 @@ def test_a_job_that_two_leaders_accepted_keeps_the_later_number(world: World, si
 
 def test_each_entry_of_an_array_has_a_number(world: World):
     array = array_id(world.fresh_id(), bytes(16))
-    assert sbatch(world, 1, array, ArraySpec(((0, 1), (700, 700)))) == FIRST
-    specs = [decode_spec(world.hosts[1].rows[entry_id(array, index)].spec) for index in (0, 1, 700)]
-    assert [spec.job_number for spec in specs] == [FIRST + 10, FIRST + 20, FIRST + 30]
-    assert [spec.entry.array_job_number for spec in specs if spec.entry] == [FIRST] * 3
-    assert sbatch(world, 1) == FIRST + 40
+    assert sbatch(world, 1, array, ArraySpec(((0, 1), (700, 700)))) == FIRST_JOB_NUMBER
+    specs = [decode_spec(world.hosts[1].rows[array_task_id(array, index)].spec) for index in (0, 1, 700)]
+    assert [spec.job_number for spec in specs] == [FIRST_JOB_NUMBER + 10, FIRST_JOB_NUMBER + 20, FIRST_JOB_NUMBER + 30]
+    assert [spec.array_task.array_job_number for spec in specs if spec.array_task] == [FIRST_JOB_NUMBER] * 3
+    assert sbatch(world, 1) == FIRST_JOB_NUMBER + 40
 
 
 def test_numbers_begin_again_before_they_need_32_bits():
-    last = job_number(COUNTS - 1, 9)
+    last = job_number(COUNTER_PERIOD - 1, 9)
     assert (1 << 31) - 20 < last < 1 << 31
-    assert job_number(COUNTS, 9) == later_number(last, 1) == FIRST + 9
+    assert job_number(COUNTER_PERIOD, 9) == later_job_number(last, 1) == FIRST_JOB_NUMBER + 9

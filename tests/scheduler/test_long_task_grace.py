@@ -9,7 +9,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import NOTHING_OFFERED
+from taskd.protocol.messages import EMPTY_OFFER
 from taskd.scheduler.leader.explain import explain
 from tests.scheduler.schedulers import cluster, submit
 from tests.support.core_world import World, offer
@@ -87,7 +87,7 @@ def test_a_new_leader_gives_a_long_attempt_the_same_grace_period(world: World) -
     world.kill(11)
     world.crash(1)
     world.run(60)
-    assert world.hosts[2].node.scheduler.leads  # type: ignore[union-attr]
+    assert world.hosts[2].node.scheduler.is_leader  # type: ignore[union-attr]
     rows = world.hosts[2].rows
     assert (rows[long].state, rows[short].state) == (TaskState.RUNNING, TaskState.QUEUED)
     world.restart(11)
@@ -108,7 +108,7 @@ def test_a_leader_that_merges_a_long_attempt_gives_it_the_grace_period(world: Wo
     world.run(15)
     world.restart(2)
     world.run(60)
-    assert world.scheduler.leads
+    assert world.scheduler.is_leader
     assert world.state(long) is TaskState.RUNNING
     world.restart(11)
     world.end(long)
@@ -140,7 +140,7 @@ def test_a_worker_that_answers_an_earlier_term_of_its_leader_has_lost_nothing(wo
     world.restart(1)
     world.run(5)
     (task,) = world.submit()
-    world.post(1, ev.Received(11, [msg.Register(NOTHING_OFFERED, (), (), before)]), 11)
+    world.post(1, ev.Received(11, [msg.Register(EMPTY_OFFER, (), (), before)]), 11)
     world.settle()
     assert world.outcomes(task) == [None]
 

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.spec import ArraySpec, Outcome, Report, TaskSpec, TaskState, decode_report, encode, to_thousandths
+from taskd.core.tasks.arrays import array_id, array_task_id
+from taskd.core.tasks.spec import ArraySpec, Outcome, Report, TaskSpec, TaskState, decode_report, encode, to_milli_units
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
 from taskd.worker.supervisor.shim_messages import memory_full
 from tests.scheduler.lab import Lab
@@ -52,7 +52,7 @@ class MemoryLab(Lab):
         array = array_id(self.fresh_id(), bytes(range(16)))
         self.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
         self.run(1.0)
-        return [entry_id(array, number) for number in range(1, count + 1)]
+        return [array_task_id(array, number) for number in range(1, count + 1)]
 
     def error_of(self, task_id: bytes) -> str:
         error = decode_report(self.record(task_id).attempts[-1].report).error
@@ -159,7 +159,7 @@ def test_two_tasks_that_are_killed_together_were_not_alone() -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{"on_lost": "fail"}, {"job_number": 1}, {"resources": {"memory": to_thousandths(GIB)}}]
+    "options", [{"on_lost": "fail"}, {"job_number": 1}, {"resources": {"memory": to_milli_units(GIB)}}]
 )
 def test_some_killed_tasks_fail_at_once(options: dict[str, Any]) -> None:
     lab = MemoryLab(8)
@@ -174,7 +174,7 @@ def test_a_reservation_waits_for_a_large_sweep_and_gets_its_turn() -> None:
     lab = MemoryLab(16)
     lab.grow(lab.sweep(20)[0], 7)
     lab.end_round()
-    (bobs,) = lab.submit(owner="bob", resources={"memory": to_thousandths(12 * GIB)})
+    (bobs,) = lab.submit(owner="bob", resources={"memory": to_milli_units(12 * GIB)})
     assert lab.why(bobs).text == "other tasks need the memory of node11"
     for _ in range(3):
         lab.end(lab.running(11)[0], took_s=5.0)
@@ -196,7 +196,7 @@ def test_a_task_that_runs_alone_can_have_children() -> None:
 def test_a_stream_of_tasks_that_grow_does_not_starve_a_reservation() -> None:
     lab = MemoryLab(16)
     lab.submit(30, owner="ann")
-    (bobs,) = lab.submit(owner="bob", resources={"memory": to_thousandths(12 * GIB)})
+    (bobs,) = lab.submit(owner="bob", resources={"memory": to_milli_units(12 * GIB)})
     for _ in range(4):
         for task_id in lab.running(11):
             lab.grow(task_id, 3)
@@ -208,7 +208,7 @@ def test_memory_that_was_given_back_is_free_again() -> None:
     lab = MemoryLab(16)
     (notebook,) = lab.submit()
     lab.grow(notebook, 15.5)
-    (reserved,) = lab.submit(resources={"memory": to_thousandths(GIB)})
+    (reserved,) = lab.submit(resources={"memory": to_milli_units(GIB)})
     lab.grow(notebook, 0.01)
     assert lab.where(reserved) == [11]
 
@@ -235,7 +235,7 @@ def test_a_notebook_does_not_keep_a_task_from_a_machine_of_twice_the_size() -> N
 
 def test_a_task_that_was_killed_at_half_a_machine_does_not_wait_for_a_colleague() -> None:
     lab = MemoryLab(16)
-    lab.submit(owner="bob", resources={"memory": to_thousandths(3 * GIB)})
+    lab.submit(owner="bob", resources={"memory": to_milli_units(3 * GIB)})
     (task,) = lab.submit()
     lab.kill_at(task, 8)
     assert task in lab.running(11)
@@ -244,7 +244,7 @@ def test_a_task_that_was_killed_at_half_a_machine_does_not_wait_for_a_colleague(
 @pytest.mark.parametrize(("sibling_gib", "starts"), [(4.9, True), (7, True), (4, False)])
 def test_a_killed_entry_needs_no_more_than_one_as_large_that_has_succeeded(sibling_gib: float, starts: bool) -> None:
     lab = MemoryLab(16)
-    lab.submit(owner="bob", resources={"memory": to_thousandths(7 * GIB)})
+    lab.submit(owner="bob", resources={"memory": to_milli_units(7 * GIB)})
     killed, sibling = lab.sweep(2)
     lab.kill_at(killed, 5)
     assert killed not in lab.running(11)
@@ -266,7 +266,11 @@ def test_an_entry_that_is_killed_after_a_success_may_take_any_machine_that_fits(
 
 def test_a_killed_task_waits_for_a_larger_machine_that_is_outside_its_hours() -> None:
     lab = MemoryLab(8)
-    lab.add(12, "worker", offer=replace(offer(4, memory=64 * GIB), slots=0, closed="closed", closed_by="hours"))
+    lab.add(
+        12,
+        "worker",
+        offer=replace(offer(4, memory=64 * GIB), slots=0, unavailable_reason="closed", unavailable_code="hours"),
+    )
     lab.run(1.0)
     (task,) = lab.submit()
     lab.kill_at(task, 7)

@@ -14,7 +14,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
 from taskd.protocol.messages import AttemptEnded, CommitId, TaskRow, Term
-from taskd.scheduler.replication.merge_rules import join
+from taskd.scheduler.replication.merge_rules import merge_rows
 from tests.support.core_world import World
 
 SEEDS = range(40)
@@ -23,7 +23,7 @@ LEFT, RIGHT = Term(3, 1, 1), Term(4, 2, 2)
 
 def joined(mine: TaskRow, theirs: TaskRow) -> TaskRow:
     """The join, with a dot that does not matter to further ones."""
-    return join(mine, theirs, CommitId(Term(9, 9, 9), 9))
+    return merge_rows(mine, theirs, CommitId(Term(9, 9, 9), 9))
 
 
 def record_of(mine: TaskRow, theirs: TaskRow) -> Record:
@@ -129,7 +129,7 @@ def test_the_join_is_associative_for_two_attempts_that_are_open_or_lost(ended_ut
     for one in (attempt(1, LEFT), replace(attempt(1, LEFT), dispatched_utc=1.5), attempt(2, RIGHT)):
         lost = replace(one, outcome=Outcome.LOST, ended_utc=ended_utc)
         versions += [make(TaskState.RUNNING, one), make(TaskState.QUEUED, lost)]
-    assert_semilattice([*versions, make(TaskState.CANCELLED, cancel_wanted=True)])
+    assert_semilattice([*versions, make(TaskState.CANCELLED, cancel_requested=True)])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -166,11 +166,11 @@ def test_a_success_wins_over_a_cancellation_and_is_the_result() -> None:
     success = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=commit_id)
     cancelled = make(
         TaskState.CANCELLED, attempt(1, LEFT, Outcome.LOST), attempt(2, RIGHT, Outcome.SIGNAL),
-        cancel_wanted=True, decided=CommitId(RIGHT, 9),
+        cancel_requested=True, decided=CommitId(RIGHT, 9),
     )  # fmt: skip
     record = record_of(success, cancelled)
     assert joined(success, cancelled).state == TaskState.SUCCEEDED
-    assert (record.decided, record.cancel_wanted) == (commit_id, True)
+    assert (record.decided, record.cancel_requested) == (commit_id, True)
     assert record.attempts[-1].outcome is Outcome.OK
 
 
@@ -182,7 +182,7 @@ def test_of_two_successes_the_later_leaders_counts() -> None:
 
 
 def test_the_wish_to_cancel_is_kept() -> None:
-    row = joined(make(TaskState.RUNNING, attempt(1)), make(TaskState.CANCELLING, attempt(1), cancel_wanted=True))
+    row = joined(make(TaskState.RUNNING, attempt(1)), make(TaskState.CANCELLING, attempt(1), cancel_requested=True))
     assert row.state == TaskState.CANCELLING
 
 

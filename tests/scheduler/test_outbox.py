@@ -25,7 +25,7 @@ def node(number: int) -> MetadataRow:
 
 
 def reply(number: int) -> fx.Reply:
-    return fx.Reply(number, None, promises=True)
+    return fx.Reply(number, None, promises_durability=True)
 
 
 def leading() -> Outbox:
@@ -195,25 +195,25 @@ def promise(outbox: Outbox, number: int) -> None:
 
 def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not() -> None:
     outbox = leading()
-    outbox.needs_copy = True
+    outbox.needs_replication = True
     promise(outbox, 1)
     assert outbox.on_committed(only_commit(outbox.release()).seq) == []
     promise(outbox, 2)
     second = only_commit(outbox.release())
-    assert answers(outbox.on_copied(2)) == [(1, "replicated")]
-    assert answers(outbox.on_copied(3)) == [], "it is not durable here"
+    assert answers(outbox.on_replicated(2)) == [(1, "replicated")]
+    assert answers(outbox.on_replicated(3)) == [], "it is not durable here"
     assert answers(outbox.on_committed(second.seq)) == [(2, "replicated")]
     assert outbox.is_idle
 
 
 def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> None:
     outbox = leading()
-    outbox.needs_copy = True
+    outbox.needs_replication = True
     promise(outbox, 1)
     outbox.on_committed(only_commit(outbox.release()).seq)
     outbox.after_durable(reply(2))
     assert outbox.release() == []
-    assert [call for call, _ in answers(outbox.on_copied(2))] == [1, 2]
+    assert [call for call, _ in answers(outbox.on_replicated(2))] == [1, 2]
 
 
 def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
@@ -224,11 +224,11 @@ def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
     outbox.after_durable(reply(2))
     assert answers(outbox.on_committed(commit.seq)) == [(1, "local")]
     assert answers(outbox.release()) == [(2, "local")]
-    outbox.needs_copy = True
+    outbox.needs_replication = True
     promise(outbox, 3)
     commit = only_commit(outbox.release())
     assert outbox.on_committed(commit.seq) == []
-    assert answers(outbox.on_copied(outbox.lsn - 1)) == [(3, "replicated")]
+    assert answers(outbox.on_replicated(outbox.lsn - 1)) == [(3, "replicated")]
     outbox.after_durable(reply(4))
     assert answers(outbox.release()) == [(4, "replicated")]
 
@@ -236,18 +236,18 @@ def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
 def test_without_standbys_pending_answers_are_local_or_refused() -> None:
     for refuses, expected in ((False, [(1, "local")]), (True, [(1, "")])):
         outbox = leading()
-        outbox.needs_copy, outbox.refuses_local = True, refuses
+        outbox.needs_replication, outbox.requires_replica = True, refuses
         promise(outbox, 1)
         outbox.on_committed(only_commit(outbox.release()).seq)
-        effects = outbox.do_without_copies()
+        effects = outbox.stop_awaiting_replication()
         assert answers(effects) == expected
-        (answer,) = (effect.answer for effect in effects if isinstance(effect, fx.Reply))
+        (answer,) = (effect.value for effect in effects if isinstance(effect, fx.Reply))
         assert isinstance(answer, Unavailable) is refuses
 
 
 def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
     outbox = leading()
-    outbox.needs_copy = True
+    outbox.needs_replication = True
     promise(outbox, 1)
     outbox.on_committed(only_commit(outbox.release()).seq)
     promise(outbox, 2)
@@ -275,7 +275,7 @@ def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
     outbox = Outbox()
     outbox.load([], None, has_unreplicated=True)
     outbox.begin_term(TERM)
-    outbox.expect_unreplicated(has_unreplicated=False)
+    outbox.set_has_unreplicated(has_unreplicated=False)
     outbox.resign()
     assert outbox.has_unreplicated
     assert only_commit(outbox.release()).has_unreplicated is True

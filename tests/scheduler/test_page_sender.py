@@ -30,7 +30,7 @@ class Stage:
         self.rows = {row.id: row for row in rows}
         self.said: list[Any] = []
         outbox: Any = Outbox()
-        outbox.recent_changes.changed_between, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
+        outbox.recent_changes.changed_between, outbox.emit_now = lambda theirs, ours: list(self.rows), self.said.append
         self.reads = Reads(outbox)
         self.sender = PageSender(outbox, self.reads)
 
@@ -39,7 +39,7 @@ class Stage:
 
     def answer(self, reading: fx.ReadRows) -> None:
         self.said.remove(reading)
-        self.reads.on_answer(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
+        self.reads.on_read_done(ev.RowsRead(reading.call, [self.rows[task_id] for task_id in reading.ids]), 0.0)
 
     def pages(self) -> list[msg.Page]:
         return [effect.message for effect in self.said if isinstance(effect, fx.Send)]

@@ -18,7 +18,7 @@ from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, NodeInfo, NodeRow
 from taskd.scheduler.context import LeaderContext, SchedulerContext
 from taskd.scheduler.leader.placement import place
 from taskd.scheduler.leader.placement_rules import PlacementRules
-from taskd.scheduler.leader.prefetch import RECALL_TASK_S_MIN, misplaced
+from taskd.scheduler.leader.prefetch import RECALL_TASK_S_MIN, misplaced_tasks
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, WorkerRegistry
 from taskd.util.formats.cron import next_after
@@ -106,7 +106,7 @@ class Floor:
             task = line.first()
             assert task is not None
             for worker in self.registry:
-                if worker.may_take and worker.could_start(line.scheduling_class):
+                if worker.is_available and worker.could_start(line.scheduling_class):
                     assert self.rules.reservations.blocks(task, worker)
 
 
@@ -167,7 +167,7 @@ def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[
         for task, worker in floor.place():
             waiting.remove(task)
             placed.append((task, worker))
-            assert worker.may_take
+            assert worker.is_available
             assert task.spec.type in worker.types
             assert task.scheduling_class is not None
             assert all(matches(constraint, worker.offer.labels) for constraint in task.scheduling_class.constraints)
@@ -295,7 +295,7 @@ def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
     task = floor.push()
     floor.queue.pop(next(iter(floor.queue.fresh)))
     worker.assigned = {number.to_bytes(16, "big"): task for number in range(ATTEMPTS_MAX)}
-    assert not worker.has_room(2.0, 10_000.0)
+    assert not worker.has_capacity(2.0, 10_000.0)
     assert floor.place(1.0, 10_000) == []
 
 
@@ -350,16 +350,16 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     for task in tasks:
         task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_UTC))
     tasks[0].state = TaskState.RUNNING
-    assert list(misplaced(floor.registry, floor.rules)) == []
+    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
     floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[-2:])]
+    assert list(misplaced_tasks(floor.registry, floor.rules)) == [(crowded, tasks[-2:])]
     tasks[-1].is_recalled = True
-    assert list(misplaced(floor.registry, floor.rules)) == [(crowded, tasks[2:4])]
+    assert list(misplaced_tasks(floor.registry, floor.rules)) == [(crowded, tasks[2:4])]
     scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
-    assert list(misplaced(floor.registry, floor.rules)) == []
+    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
     scheduling_class.mean_s = 1.0
     floor.registry.get_or_add(2).drain("upkeep")
-    assert list(misplaced(floor.registry, floor.rules)) == []
+    assert list(misplaced_tasks(floor.registry, floor.rules)) == []
 
 
 def test_the_worker_registry_survives_a_restart() -> None:
@@ -370,4 +370,4 @@ def test_the_worker_registry_survives_a_restart() -> None:
     assert (worker.name, worker.drain_reason, worker.seen_utc, worker.is_connected) == ("seven", "upkeep", 5.0, False)
     assert len(registry) == 1
     assert list(registry) == [worker]
-    assert not worker.may_take
+    assert not worker.is_available

@@ -106,7 +106,7 @@ def test_prefetched_short_tasks_do_not_starve_another_user(world: World, needs: 
     """Of a user who comes later nobody knows how long the tasks take, so these never wait at a worker."""
     begun: list[str] = []
 
-    def work(begin: fx.Begin) -> Outcome:
+    def work(begin: fx.LaunchRequest) -> Outcome:
         begun.append(begin.spec.owner)
         return Outcome.OK
 

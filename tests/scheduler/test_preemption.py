@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_thousandths
+from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState, to_milli_units
 from taskd.errors import InvalidRequest
 from tests.scheduler.lab import Lab
 from tests.support.core_world import offer
@@ -29,7 +29,7 @@ class GpuLab(Lab):
         self.run(1.0)
 
     def train(self, owner: str, count: int = 1, gpus: float = 1, **options: Any) -> list[bytes]:
-        resources = {"gpus": to_thousandths(gpus)} if gpus else {}
+        resources = {"gpus": to_milli_units(gpus)} if gpus else {}
         return self.submit(count, **{"owner": owner, "resources": resources, "files": RESUME, **options})
 
     def stopped(self) -> list[bytes]:
@@ -178,7 +178,10 @@ def test_only_the_end_of_its_hours_empties_a_worker(how: Any, count: int, preemp
     if how == "drain":
         lab.ask(lambda call: ev.DrainRequested(call, WORKER, ""))
     else:
-        lab.post(WORKER, ev.OfferChanged(replace(offer(8, gpus=4), slots=0, closed="closed", closed_by=how)))
+        lab.post(
+            WORKER,
+            ev.OfferChanged(replace(offer(8, gpus=4), slots=0, unavailable_reason="closed", unavailable_code=how)),
+        )
     lab.run(2.0)
     stopped = lab.stopped()
     lab.end_stopped()
@@ -228,7 +231,7 @@ def test_the_only_gpu_stays_with_a_user_who_has_all_of_something_else() -> None:
     lab = GpuLab(1)
     lab.post(WORKER, ev.OfferChanged(offer(8, gpus=1, licence=1)))
     lab.train("ann")
-    lab.submit(owner="ann", resources={"licence": to_thousandths(1)})
+    lab.submit(owner="ann", resources={"licence": to_milli_units(1)})
     lab.run(610.0)
     lab.train("bob")
     lab.run(70.0)
@@ -237,7 +240,7 @@ def test_the_only_gpu_stays_with_a_user_who_has_all_of_something_else() -> None:
 
 def test_an_exclusive_task_gets_no_machine_that_is_larger_than_user_max() -> None:
     lab = GpuLab(user_max={"gpus": 2})
-    (task,) = lab.submit(exclusive=True, resources={"cpus": to_thousandths(1)})
+    (task,) = lab.submit(exclusive=True, resources={"cpus": to_milli_units(1)})
     assert "user_max" in lab.why(task).text
     lab.add(12, "worker", offer=offer(8, gpus=2))
     lab.run(1.0)

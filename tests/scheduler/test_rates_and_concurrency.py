@@ -109,4 +109,4 @@ def test_a_short_call_does_not_share_the_slot_of_concurrent_calls() -> None:
     queue.record_duration("short", 0.0001)
     for type in ("call", "short"):
         queue.add(new_key(), TaskSpec(type=type))
-    assert [spec.type for _, spec, _ in queue.take_fitting(0)] == ["call"]
+    assert [spec.type for _, spec, _ in queue.take_startable(0)] == ["call"]

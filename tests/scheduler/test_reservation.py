@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.tasks.spec import TaskSpec, TaskState, to_thousandths
+from taskd.core.tasks.spec import TaskSpec, TaskState, to_milli_units
 from taskd.daemon.status.cluster_problems import _idle_reservations
 from taskd.protocol.messages import Offer
-from taskd.scheduler.leader.reservation import FIRST_SUSPICION_S
+from taskd.scheduler.leader.reservation import DEADLOCK_TIMEOUT_INITIAL_S
 from taskd.scheduler.leader.stalls import (
     IDLE_RESERVATION_S,
     STALLED_S,
@@ -19,7 +19,7 @@ from taskd.scheduler.leader.stalls import (
 from tests.scheduler.lab import Lab
 from tests.support.core_world import offer
 
-WHOLE = {"cpus": to_thousandths(2)}
+WHOLE = {"cpus": to_milli_units(2)}
 
 
 def reserved(lab: Lab) -> int | None:
@@ -45,8 +45,8 @@ def test_a_large_task_starts_when_one_worker_is_empty_and_the_others_stay_full(n
     lab = Lab(0)
     for node_id in (11, 12):
         lab.add(node_id, "worker", offer=offer(2, **{name: 2}))
-    lab.submit(20, resources={name: to_thousandths(1)})
-    (large,) = lab.submit(resources={name: to_thousandths(2)}, priority=100)
+    lab.submit(20, resources={name: to_milli_units(1)})
+    (large,) = lab.submit(resources={name: to_milli_units(2)}, priority=100)
     assert (lab.why(large).reason, lab.why(large).text) == ("Reservation", "node11 is being emptied for it")
     end_one(lab, 11)
     for _ in range(3):
@@ -82,9 +82,9 @@ def test_the_reservation_moves_to_a_worker_that_lacks_less() -> None:
 def test_tasks_that_fit_next_to_the_reservation_start() -> None:
     lab = Lab(0)
     lab.add(11, "worker", offer=offer(4, gpus=2))
-    lab.submit(resources={"gpus": to_thousandths(1)})
-    lab.submit(resources={"gpus": to_thousandths(2)})
-    (gpu,) = lab.submit(resources={"gpus": to_thousandths(1)})
+    lab.submit(resources={"gpus": to_milli_units(1)})
+    lab.submit(resources={"gpus": to_milli_units(2)})
+    (gpu,) = lab.submit(resources={"gpus": to_milli_units(1)})
     plain = lab.submit(4)
     assert [lab.where(task) for task in (gpu, *plain)] == [[], [11], [11], [11], []]
 
@@ -117,7 +117,7 @@ def test_the_reservation_leaves_a_worker_that_takes_no_tasks(how: str) -> None:
     elif how == "lost":
         lab.crash(11)
     else:
-        lab.post(11, ev.OfferChanged(Offer(0, WHOLE, {}, ("command",), closed="paused")))
+        lab.post(11, ev.OfferChanged(Offer(0, WHOLE, {}, ("command",), unavailable_reason="paused")))
         lab.settle()
     assert reserved(lab) == 12
 
@@ -148,7 +148,7 @@ def test_a_large_task_waits_for_its_turn_except_on_workers_that_earlier_tasks_ca
     assert reserved(lab) is None
     lab = Lab(1)
     lab.add(12, "worker", offer=offer(2, gpus=2))
-    lab.submit(20, resources={"gpus": to_thousandths(1)})
+    lab.submit(20, resources={"gpus": to_milli_units(1)})
     lab.submit()
     lab.submit(resources=WHOLE)
     assert reserved(lab) == 11
@@ -169,9 +169,9 @@ def test_the_reserved_worker_gives_back_prefetched_tasks() -> None:
     lab = Lab(1)
     lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).record_duration(0.01)
     lab.submit(20)
-    assert lab.leader.registry.get_or_add(11).not_begun
+    assert lab.leader.registry.get_or_add(11).unstarted_tasks
     lab.submit(resources=WHOLE, priority=100)
-    assert not lab.leader.registry.get_or_add(11).not_begun
+    assert not lab.leader.registry.get_or_add(11).unstarted_tasks
 
 
 def test_a_large_task_that_was_sent_in_advance_is_not_passed_for_ever() -> None:
@@ -191,8 +191,8 @@ def test_a_large_task_that_was_sent_in_advance_is_not_passed_for_ever() -> None:
 def test_a_reservation_that_never_completes_is_found_and_does_not_stop_others() -> None:
     lab = Lab(1)
     lab.add(12, "worker", offer=offer(4, gpus=1))
-    lab.submit(owner="eve", resources={"gpus": to_thousandths(0.5)})
-    (holder,) = lab.submit(owner="eve", resources={"gpus": to_thousandths(1), "cpus": to_thousandths(4)})
+    lab.submit(owner="eve", resources={"gpus": to_milli_units(0.5)})
+    (holder,) = lab.submit(owner="eve", resources={"gpus": to_milli_units(1), "cpus": to_milli_units(4)})
     lab.run(IDLE_RESERVATION_S + 5)
     assert not list(idle_reservations(lab.leader, lab.utc)), "no other task waits"
     lab.submit(20, owner="ann")
@@ -215,9 +215,9 @@ def test_a_small_task_does_not_starve_behind_tasks_that_fill_different_resources
     lab = Lab(0)
     lab.add(11, "worker", offer=offer(4, memory=4))
     for _ in range(5):
-        lab.submit(resources={"cpus": to_thousandths(3.5), "memory": to_thousandths(0.1)})
-        lab.submit(resources={"cpus": to_thousandths(0.1), "memory": to_thousandths(3.5)})
-    (small,) = lab.submit(resources={"cpus": to_thousandths(1), "memory": to_thousandths(1)}, priority=100)
+        lab.submit(resources={"cpus": to_milli_units(3.5), "memory": to_milli_units(0.1)})
+        lab.submit(resources={"cpus": to_milli_units(0.1), "memory": to_milli_units(3.5)})
+    (small,) = lab.submit(resources={"cpus": to_milli_units(1), "memory": to_milli_units(1)}, priority=100)
     end_one(lab, 11)
     end_one(lab, 11)
     assert lab.where(small) == [11]
@@ -256,7 +256,7 @@ def test_a_grandchild_passes_where_its_grandparent_runs() -> None:
     lab.add(12, "worker", offer=offer(1))
     (child,) = lab.submit(parent=parent)
     lab.submit(resources=WHOLE)
-    (grandchild,) = lab.submit(parent=child, resources={"gpus": to_thousandths(1)})
+    (grandchild,) = lab.submit(parent=child, resources={"gpus": to_milli_units(1)})
     assert (lab.where(child), lab.where(grandchild)) == ([12], [11])
 
 
@@ -266,14 +266,14 @@ def test_children_without_a_running_parent_pass_when_nothing_ends_for_a_long_tim
     (waiting,) = lab.submit(owner="ann")
     (large,) = lab.submit(owner="bob", resources=WHOLE)
     children = lab.submit(3, owner="ann", parent=parent)
-    lab.run(FIRST_SUSPICION_S - 5)
+    lab.run(DEADLOCK_TIMEOUT_INITIAL_S - 5)
     assert lab.running(11) == [waiting]
     lab.run(10.0)
     for child in children[:2]:
         lab.end(child, took_s=2.0)
     lab.end(waiting, took_s=2.0)
     lab.submit(owner="ann")
-    lab.run(FIRST_SUSPICION_S + 5)
+    lab.run(DEADLOCK_TIMEOUT_INITIAL_S + 5)
     assert lab.running(11) == [children[2]], "the second wait is longer"
     lab.end(children[2], took_s=2.0)
     assert lab.running(11) == [large]
@@ -286,7 +286,7 @@ def test_a_sweep_of_long_tasks_never_passes_the_reservation() -> None:
     lab.end_round()
     lab.submit(resources=WHOLE, priority=100)
     end_one(lab, 11)
-    lab.run(FIRST_SUSPICION_S + 5)
+    lab.run(DEADLOCK_TIMEOUT_INITIAL_S + 5)
     assert len(lab.running(11)) == 1
 
 
@@ -367,7 +367,7 @@ def test_a_worker_that_does_not_start_its_task_is_found() -> None:
 def test_a_task_that_waits_because_cpus_have_shrunk_is_not_stalled(cpus: int) -> None:
     lab = Lab(1)
     lab.submit()
-    lab.post(11, ev.OfferChanged(Offer(2, {"cpus": to_thousandths(cpus)}, {}, ("command",))))
+    lab.post(11, ev.OfferChanged(Offer(2, {"cpus": to_milli_units(cpus)}, {}, ("command",))))
     lab.settle()
     (task,) = lab.submit()
     lab.run(2 * STALLED_S)

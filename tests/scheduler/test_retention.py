@@ -123,7 +123,7 @@ def test_a_clock_that_jumps_ahead_does_not_end_the_wait_for_a_scheduler(world: W
     world.crash(2)
     set_clocks(world, YEAR_S)
     world.run(AGE_S)
-    assert [row.node_id for row in world.scheduler.leader.standbys.away(world.now)] == [2]
+    assert [row.node_id for row in world.scheduler.leader.standbys.unsynced_schedulers(world.now)] == [2]
 
 
 def test_the_stamps_stay_few(world: World) -> None:

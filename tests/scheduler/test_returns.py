@@ -9,13 +9,13 @@ import pytest
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.arrays import array_id, array_task_id
 from taskd.core.tasks.spec import (
     DIRECTORY_NOT_FOUND,
     NO_SUCH_USER,
     NOT_MOUNTED,
     PROGRAM_NOT_FOUND,
-    RETURNS_KEPT,
+    REJECTIONS_KEPT,
     SECRET_REFUSED,
     ArraySpec,
     ErrorInfo,
@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.protocol.messages import IDLE_S_MAX, NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
-from taskd.scheduler.leader.returns import AWAITED_S, MISSES_MAX, STREAK_GAP_S
+from taskd.scheduler.leader.rejections import MISSES_MAX, OFFLINE_WAIT_S, STREAK_GAP_S
 from taskd.scheduler.leader.stalls import stalled_tasks
 from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from taskd.worker.state.idle_time import IDLE_CHECK_S
@@ -49,7 +49,7 @@ class ObstacleLab(Lab):
         self.tried_at: list[float] = []
         super().__init__(workers, slots=slots)
 
-    def _begin(self, node_id: int, host: Host, begin: fx.Begin) -> None:
+    def _begin(self, node_id: int, host: Host, begin: fx.LaunchRequest) -> None:
         self.tried_at.append(self.now)
         if node_id in self.silent:
             host.running[begin.key] = begin
@@ -65,7 +65,7 @@ class ObstacleLab(Lab):
         else:
             super()._begin(node_id, host, begin)
 
-    def _refuse(self, node_id: int, begin: fx.Begin, outcome: Outcome, error: ErrorInfo) -> None:
+    def _refuse(self, node_id: int, begin: fx.LaunchRequest, outcome: Outcome, error: ErrorInfo) -> None:
         ended = AttemptEnded(begin.key, outcome, 0.0, self.utc, encode(Report(error=error)))
         self.post(node_id, ev.Progressed([], [ended]))
 
@@ -192,16 +192,16 @@ def test_returns_never_fail_a_task_which_waits_with_growing_pauses_and_stays_lis
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("workers", [2, RETURNS_KEPT + 5])
+@pytest.mark.parametrize("workers", [2, REJECTIONS_KEPT + 5])
 def test_the_record_of_a_task_that_is_returned_for_ever_stops_growing(workers: int) -> None:
     lab = ObstacleLab(workers)
     lab.returning.update(range(11, 11 + workers))
     (task,) = lab.submit()
-    lab.run(3 * RETURNS_KEPT * PAUSE_S_MAX / workers)
+    lab.run(3 * REJECTIONS_KEPT * PAUSE_S_MAX / workers)
     attempts = lab.record(task).attempts
-    assert len(attempts) == max(RETURNS_KEPT, workers)
+    assert len(attempts) == max(REJECTIONS_KEPT, workers)
     assert {attempt.worker for attempt in attempts} == lab.returning
-    assert attempts[-1].number == len(lab.tried_at) > 2 * RETURNS_KEPT
+    assert attempts[-1].number == len(lab.tried_at) > 2 * REJECTIONS_KEPT
 
 
 def test_a_returned_task_waits_for_a_busy_worker() -> None:
@@ -238,7 +238,7 @@ def test_an_entry_that_runs_does_not_hide_the_returns_of_the_others() -> None:
 def test_an_entry_that_can_never_start_does_not_hold_up_its_array() -> None:
     lab = ObstacleLab(1, slots=1)
     array = submit(lab, 50)
-    lab.too_large.add(entry_id(array, 2))
+    lab.too_large.add(array_task_id(array, 2))
     lab.work = lambda begin: Outcome.OK
     lab.end_round()
     lab.run(3 * IDLE_S_MAX)
@@ -348,7 +348,7 @@ def test_entries_with_programs_of_their_own_are_judged_one_by_one() -> None:
     array = array_id(lab.fresh_id(), lab.fresh_id())
     lab.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
     lab.run(5.0)
-    states = [lab.state(entry_id(array, number)) for number in (1, 2, 3)]
+    states = [lab.state(array_task_id(array, number)) for number in (1, 2, 3)]
     assert states == [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.SUCCEEDED]
 
 
@@ -415,7 +415,7 @@ def test_tasks_wait_for_a_drained_worker_that_may_have_what_the_others_lack(lack
     lab = lab_that_lacks(lack, 2, 12)
     lab.ask(lambda call: ev.DrainRequested(call, 11, ""))
     tasks = [*lab.submit(), submit(lab, 10)]
-    lab.run(AWAITED_S + 2 * PAUSE_S_MAX)
+    lab.run(OFFLINE_WAIT_S + 2 * PAUSE_S_MAX)
     awaited = "Only node11 (drained) may have what it needs"
     assert [awaited in lab.why(task).text for task in tasks] == [True, True]
     assert [awaited in stalled.detail for stalled in stalled_tasks(lab.leader, lab.utc)] == [True]
@@ -429,7 +429,7 @@ def test_tasks_wait_for_a_drained_worker_that_may_have_what_the_others_lack(lack
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_task_waits_for_a_worker_that_is_away_but_not_for_long(has_new_leader: bool) -> None:
     lab = lab_that_lacks(SECRET_REFUSED, 2, 12)
-    lab.run(AWAITED_S)
+    lab.run(OFFLINE_WAIT_S)
     if has_new_leader:
         lab.kill(1)
     lab.kill(11)
@@ -438,7 +438,7 @@ def test_a_task_waits_for_a_worker_that_is_away_but_not_for_long(has_new_leader:
         lab.connect(1, 12)
         lab.run(20.0)
     (task,) = lab.submit()
-    lab.run(AWAITED_S - 60)
+    lab.run(OFFLINE_WAIT_S - 60)
     assert "Only node11 (away) may have what it needs" in lab.why(task).text
     assert lab.listed() == [("node12", "returned")]
     lab.run(60 + PAUSE_S_MAX + 2)

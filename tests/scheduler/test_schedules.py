@@ -169,7 +169,7 @@ def stuck(world: World) -> list[str]:
     scheduler = world.hosts[1].node.scheduler
     assert scheduler is not None
     assert scheduler.leader is not None
-    return [it.reason for it in scheduler.leader.schedules.stuck(world.utc)]
+    return [it.reason for it in scheduler.leader.schedules.stuck_schedules(world.utc)]
 
 
 def test_a_schedule_is_stuck_if_taskd_has_paused_it_but_not_if_a_user_has(world: World) -> None:
@@ -179,5 +179,5 @@ def test_a_schedule_is_stuck_if_taskd_has_paused_it_but_not_if_a_user_has(world:
     assert stuck(world) == []
     schedule(world, every_s=10, paused=True)
     assert stuck(world) == []
-    schedule(world, every_s=10, paused=True, paused_because="ana has left")
+    schedule(world, every_s=10, paused=True, paused_reason="ana has left")
     assert stuck(world) == ["it was paused because ana has left"]

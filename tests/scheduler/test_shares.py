@@ -125,7 +125,7 @@ def test_a_class_with_many_constraints_counts_several_times(monkeypatch: pytest.
 
 
 def test_a_new_leader_loads_a_few_classes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(candidate, "LOADED_AT_ONCE", 2)
+    monkeypatch.setattr(candidate, "GROUPS_PER_TICK", 2)
     world = cluster(World(), 1, 0)
     for number in range(7):
         assert accepts(world, "bob", queue=f"q{number}")

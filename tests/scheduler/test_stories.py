@@ -235,7 +235,7 @@ def test_a_task_that_cannot_begin_by_its_deadline_expires(world: World) -> None:
     world.run(6)
     assert world.state(task) is TaskState.EXPIRED
     assert world.state(begun) is TaskState.RUNNING
-    assert not world.scheduler.task_cache.queue.waiting()
+    assert not world.scheduler.task_cache.queue.waiting_counts()
 
 
 def test_a_task_submitted_after_its_deadline_expires_and_does_not_begin(world: World) -> None:
@@ -252,7 +252,7 @@ def test_a_task_whose_deadline_and_time_to_begin_came_while_nobody_led_expires(w
     world.run(10)
     world.restart(1)
     world.run(1)
-    assert world.scheduler.leads
+    assert world.scheduler.is_leader
     assert world.state(task) is TaskState.EXPIRED
 
 
@@ -714,7 +714,7 @@ def test_waiting_attempts_go_back_when_the_worker_offers_less(world: World) -> N
 def test_a_closed_worker_gets_no_new_tasks_and_continues_running_ones(world: World) -> None:
     world.cluster(offer=offer(1))
     (running,) = world.submit()
-    closed = replace(offer(1), slots=0, closed="paused by alice until 17:30")
+    closed = replace(offer(1), slots=0, unavailable_reason="paused by alice until 17:30")
     world.post(11, ev.OfferChanged(closed))
     (waiting,) = world.submit()
     world.end(running)
@@ -730,7 +730,7 @@ def test_tasks_ended_by_a_closing_worker_move_without_using_a_retry(world: World
     world.cluster(2, offer=offer(1))
     (task,) = world.submit(retries=0, grace_s=5.0)
     (first,) = world.where(task)
-    world.post(first, ev.OfferChanged(replace(offer(1), slots=0, closed="paused"), ends_running=True))
+    world.post(first, ev.OfferChanged(replace(offer(1), slots=0, unavailable_reason="paused"), stops_running=True))
     world.run(4.9)
     assert [type(effect) for effect in world.hosts[first].signals] == [fx.Terminate]
     world.end(task, Outcome.SIGNAL)
@@ -758,7 +758,7 @@ def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: W
     host.rows, host.metadata, host.term, host.version_vector = {}, {}, None, {}
     world.restart(1)
     world.run(1)
-    assert world.scheduler.leads
+    assert world.scheduler.is_leader
     assert world.hosts[1].term.epoch == 5
     (task,) = world.submit()
     assert world.where(task) == [11]
@@ -864,8 +864,8 @@ def test_a_lower_id_that_arrives_first_leads(world: World) -> None:
     world.add(2, "scheduler")
     world.add(1, "scheduler")
     world.run(2)
-    assert world.scheduler.leads
-    assert not world.hosts[2].node.scheduler.leads
+    assert world.scheduler.is_leader
+    assert not world.hosts[2].node.scheduler.is_leader
 
 
 def test_workers_refuse_a_lesser_term(world: World) -> None:
@@ -884,7 +884,7 @@ def test_a_leader_with_an_impossible_epoch_is_not_believed(world: World) -> None
     world.add(2, "scheduler")
     world.post(1, ev.Received(2, [msg.Leading(msg.Term(1 << 40, 2, 1))]))
     world.settle()
-    assert world.scheduler.leads
+    assert world.scheduler.is_leader
     assert any(entry.event == "term refused" for entry in world.logs)
 
 
@@ -951,10 +951,10 @@ def test_a_scheduler_that_follows_with_open_tasks_of_its_own_rests(world: World)
     world.crash(11)
     second = world.add(0, "scheduler")
     world.run(1)
-    assert second.node.scheduler.leads
+    assert second.node.scheduler.is_leader
     world.restart(1)
     world.run(30)
-    assert not world.scheduler.leads
+    assert not world.scheduler.is_leader
     assert world.hosts[1].node.next_deadline(world.now) is None
 
 
@@ -984,7 +984,7 @@ def test_a_worker_cannot_name_a_term_that_never_was(world: World) -> None:
         for message in (msg.Register(offer, (), (), false, b"x" * 16), msg.Leading(false, True, b"x" * 16)):
             world.post(1, ev.Received(11, [message]))
             world.settle()
-    assert world.hosts[1].node.scheduler.leads
+    assert world.hosts[1].node.scheduler.is_leader
     assert world.hosts[1].term == term
     assert sum(log.event == "term refused" for log in world.logs) == 1
 
@@ -1001,7 +1001,7 @@ def test_a_worker_proves_a_greater_term_to_a_stale_leader_by_its_signature(world
     world.settle()
     world.restart(1)
     world.run(10)
-    assert world.hosts[1].node.scheduler.leads
+    assert world.hosts[1].node.scheduler.is_leader
     assert world.hosts[1].term.epoch == 41
     (task,) = world.submit()
     assert world.where(task) == [11]
@@ -1128,7 +1128,7 @@ def test_the_wait_of_a_task_counts_from_when_it_is_ready(world: World, array: Ar
     task_id = world.fresh_id() if array is None else array_id(world.fresh_id(), bytes(32))
     world.ask(lambda call: ev.Submitted(call, [ev.NewTask(task_id, spec, encode(spec))]))
     world.run(25)
-    assert world.scheduler.task_cache.queue.oldest_utc() == {"default": pytest.approx(ready_s, abs=1)}
+    assert world.scheduler.task_cache.queue.ready_since_by_queue() == {"default": pytest.approx(ready_s, abs=1)}
 
 
 def test_a_cancelled_task_does_not_shorten_the_expected_duration(world: World) -> None:

@@ -463,7 +463,7 @@ def test_a_result_is_provisional_until_every_scheduler_has_it(world: World) -> N
     assert not leader.is_provisional(rows[copied].commit_id)
     assert leader.is_provisional(rows[task].commit_id)
     assert standby.is_provisional(rows[task].commit_id)
-    world.post(1, ev.CopiesAwaited(777))
+    world.post(1, ev.ReplicationAwaited(777))
     world.run(1.0)
     assert 777 not in world.replies, "clients that wait hear of the result when the standby has it, or is given up"
     world.post(1, ev.PeerDown(3, "silent", False), 3)
@@ -545,7 +545,7 @@ def test_a_node_with_both_roles_keeps_both_after_changes_to_the_worker(world: Wo
     assert (row.roles, row.drain_reason, row.seen_utc) == (("scheduler", "worker"), "upkeep", seen_utc)
     scheduler = world.hosts[2].node.scheduler
     assert scheduler is not None
-    assert [other.node_id for other in scheduler.leader.standbys.away(world.now)] == [1]
+    assert [other.node_id for other in scheduler.leader.standbys.unsynced_schedulers(world.now)] == [1]
 
 
 def test_a_task_being_assigned_is_not_lost_when_histories_merge(world: World) -> None:

@@ -8,7 +8,7 @@ from taskd.core import events as ev
 from taskd.errors import Conflict, NotFound
 from taskd.scheduler.disk.ages import Ages
 from taskd.scheduler.disk.metadata import MetadataTable
-from taskd.scheduler.disk.nodes import AWAY_MAX_S, FORGOTTEN_MAX, FORGOTTEN_S, KnownNodes
+from taskd.scheduler.disk.nodes import FORGOTTEN_MAX, FORGOTTEN_S, OUT_OF_SYNC_S_MAX, KnownNodes
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.leader import worker_expiry as upkeep_module
 from taskd.scheduler.leader.worker_expiry import PRUNE_S
@@ -29,7 +29,7 @@ def workers(world: World) -> list[int]:
 
 
 def pass_a_week(world: World) -> None:
-    world.now += AWAY_MAX_S
+    world.now += OUT_OF_SYNC_S_MAX
     world.run(PRUNE_S + 1.0)
 
 
@@ -73,8 +73,8 @@ def test_workers_are_forgotten_after_a_week_unless_they_are_drained(world: World
 def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
     world: World, monkeypatch: pytest.MonkeyPatch, are_drained: bool
 ) -> None:
-    monkeypatch.setattr(upkeep_module, "AWAY_KEPT_MAX", 3)
-    monkeypatch.setattr(upkeep_module, "AWAY_SURPLUS", 2)
+    monkeypatch.setattr(upkeep_module, "OFFLINE_WORKERS_MAX", 3)
+    monkeypatch.setattr(upkeep_module, "OFFLINE_WORKERS_SLACK", 2)
     world.cluster(workers=1)
     for node_id in range(100, 120):
         world.add(node_id, "worker")

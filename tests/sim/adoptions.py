@@ -50,7 +50,7 @@ class SimulatedAdoptions:
         spec = spec_of(row.spec)
         record = record_of(row.record)
         may_be_capped = bool(spec.limits) or ("queue", "", spec.queue) in host.database.metadata
-        if record.cancel_wanted or may_be_capped or not record.attempts:
+        if record.cancel_requested or may_be_capped or not record.attempts:
             return
         # The worker may have been given the task again in the same turn.
         attempts = list(record.attempts)

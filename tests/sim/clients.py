@@ -218,7 +218,7 @@ class Relay:
             return
         wish, origin = found
         list_id, later = self._later_parts.pop(effect.call, (0, []))
-        if later and not isinstance(effect.answer, TaskdError):
+        if later and not isinstance(effect.value, TaskdError):
             self._last_call += 1
             self._serving[self._last_call] = found
             self._submit(self._last_call, later, list_id)
@@ -226,7 +226,7 @@ class Relay:
         if later:
             self.host.tell(ev.ListEnded(list_id))
         self.world.checker.on_reply(self.host, wish, effect)
-        self._give(wish, origin, Answer(effect.answer, effect.durability))
+        self._give(wish, origin, Answer(effect.value, effect.durability))
 
     def _give(self, wish: Wish, origin: tuple[int, int] | None, answer: Answer) -> None:
         if origin is None:
@@ -283,7 +283,9 @@ class Clients:
         self.ids += ids
         if old is not None:
             ended = spec_of(old.spec)
-            spec = world.copies.as_retry(replace(spec, retry_of=old.id, after=ended.after, entry=ended.entry), old, ids)
+            spec = world.copies.as_retry(
+                replace(spec, retry_of=old.id, after=ended.after, array_task=ended.array_task), old, ids
+            )
         spec_bytes = encode(spec)
         tasks = [ev.NewTask(task_id, spec, spec_bytes) for task_id in ids]
         return self._want(Wish(len(self.wishes), "submit", world.engine.now + patience_s, tasks=tasks), host)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import array_prefix_of, is_array
+from taskd.core.tasks.arrays import array_task_id_prefix, is_array
 from taskd.protocol.messages import CommitId, TaskRow
 from tests.sim.disk import old_ids
 from tests.sim.host import UTC_S
@@ -112,8 +112,8 @@ class Clocks:
         count, deleted_at = len(rows), engine.now
         # An array that has ended while the clock was ahead is young, and keeps its sweep.
         young = [row.id for row in rows.values() if is_array(row.id) and row.finished_s >= before_s]
-        kept = {array_prefix_of(row.id) for array in young for row in arrays_of_sweep(array, rows.get)}
-        while left := [it for it in _ended_before(rows, before_s) if array_prefix_of(it) not in kept]:
+        kept = {array_task_id_prefix(row.id) for array in young for row in arrays_of_sweep(array, rows.get)}
+        while left := [it for it in _ended_before(rows, before_s) if array_task_id_prefix(it) not in kept]:
             if len(rows) < count:
                 count, deleted_at = len(rows), engine.now
             if engine.now > deleted_at + leader.settings.history_age_max_s + age_max_s + 15.0:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.bounds import REPORT_BYTES_MAX, RESULT_DEPTH_MAX, SPEC_BYTES_MAX
+from taskd.core.tasks.size_limits import REPORT_BYTES_MAX, RESULT_DEPTH_MAX, SPEC_BYTES_MAX
 from taskd.core.tasks.spec import (
     RESULT_BYTES_MAX,
     Backoff,
@@ -20,7 +20,7 @@ from taskd.core.tasks.spec import (
     ExecTarget,
     FilesSpec,
     HttpCall,
-    LeftFiles,
+    LeftoverFiles,
     Notification,
     Outcome,
     Report,
@@ -72,7 +72,7 @@ def _nested(depth: int) -> bytes:
 
 SMALL_REPORTS = (
     encode(Report(exit_code=0, result=b"7", stdout_tail=b"done")),
-    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1), left=LeftFiles(3, 9, 5, is_notable=True))),
+    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1), leftover=LeftoverFiles(3, 9, 5, is_significant=True))),
     encode(Report(error=ErrorInfo("ValueError"), retry_after_s=0.1)),
     _nested(RESULT_DEPTH_MAX),
 )

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from taskd.core.tasks import checkpoints
 from taskd.core.tasks.archives import archives_of_task
 from taskd.core.tasks.spec import SUCCEEDED, Record, TaskSpec
-from taskd.protocol.messages import AttemptKey, AttemptOrigin, CheckpointCopy, CommitId, CopyStatus, TaskRow
+from taskd.protocol.messages import AttemptKey, AttemptOrigin, CommitId, DirectorySnapshot, SnapshotStatus, TaskRow
 from tests.sim.disk import covers
 from tests.sim.rows import is_final, key_of, record_of, spec_of
 from tests.sim.trace_format import short
@@ -49,17 +49,17 @@ class SimulatedCopies:
         self._predecessors: dict[tuple[AttemptKey, int], set[tuple[AttemptKey, int]]] = {}  # with their generations
         self._inherited: dict[bytes, str | None] = {}  # the index that each retry has to start from, by its id
 
-    def take(self, process: Process, now_utc: float, *, is_final: bool) -> CopyStatus:
+    def take(self, process: Process, now_utc: float, *, is_final: bool) -> SnapshotStatus:
         """The next copy of an attempt."""
         name = f"{len(self._taken) + 1:064x}"
         key = process.begin.key
         number = 1 if process.copy is None else process.copy.number + 1
         self._work_s[name] = self.initial_work_s.get(key, 0.0) + process.ran_s
         self._taken[name] = TakenCopy(key, number)
-        copy = CheckpointCopy(number, name, (), "0" * 64, 1, max(1.0, now_utc), max(0.0, process.ran_s), is_final)
-        return CopyStatus(ORIGIN, copy)
+        copy = DirectorySnapshot(number, name, (), "0" * 64, 1, max(1.0, now_utc), max(0.0, process.ran_s), is_final)
+        return SnapshotStatus(ORIGIN, copy)
 
-    def work_s(self, copy: CheckpointCopy) -> float:
+    def work_s(self, copy: DirectorySnapshot) -> float:
         """The true work in a snapshot, in seconds."""
         return self._work_s[copy.index]
 
@@ -77,11 +77,11 @@ class SimulatedCopies:
             return spec
         self._inherited |= dict.fromkeys(ids, None if old.state == SUCCEEDED else self._newest_index(old))
         state = checkpoints.state_for_retry(old)
-        inherited = state and checkpoints.with_chosen_fallback(state, wants_previous=False)
+        inherited = state and checkpoints.with_chosen_fallback(state, use_previous=False)
         return replace(spec, files=replace(spec.files, inherited=inherited))
 
     def _newest_index(self, row: TaskRow) -> str | None:
-        own = [copy.index for attempt in record_of(row.record).attempts for copy in attempt.copies]
+        own = [copy.index for attempt in record_of(row.record).attempts for copy in attempt.snapshots]
         return own[-1] if own else self._inherited.get(row.id)
 
     def judge(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
@@ -96,16 +96,16 @@ class SimulatedCopies:
         state = checkpoints.resume_state(row.id, spec_of(row.spec), record_of(row.record))
         newest = state.newest
         if keys and keys[-1].commit_id == commit_id and (start := state.fallback or newest) is not None:
-            self.initial_work_s[keys[-1]] = self._work_s[start.copy.index]
+            self.initial_work_s[keys[-1]] = self._work_s[start.snapshot.index]
         if state.fallback is not None and all(attempt.outcome is None for attempt in attempts):
             raise Violation("53", f"{host.name} would start the retry {short(row.id)} from an older snapshot")
         if keys and keys[-1].commit_id == commit_id:
             _judge_placement(host, row)
-        index = newest.copy.index if newest is not None else None
-        is_kept = index is None or index in archives_of_task(row).of_newest
+        index = newest.snapshot.index if newest is not None else None
+        is_kept = index is None or index in archives_of_task(row).newest_snapshot_archives
         if index != self._newest_index(row) or not is_kept:
             raise Violation("49", f"{host.name} would resume {short(row.id)} from {index}")
-        chosen = self._taken[index] if index is not None and any(attempt.copies for attempt in attempts) else None
+        chosen = self._taken[index] if index is not None and any(attempt.snapshots for attempt in attempts) else None
         confirmed = self._confirmed[row.id]
         for copy, commit in confirmed.items():
             if not covers(host.database.version_vector, commit):
@@ -115,7 +115,7 @@ class SimulatedCopies:
             if generations[chosen.attempt] in self._predecessors[generations[copy.attempt]]:
                 raise Violation("38", f"{host.name} prefers {chosen} to {copy} of its successor")
         for attempt in attempts:
-            for stored in attempt.copies:
+            for stored in attempt.snapshots:
                 confirmed.setdefault(self._taken[stored.index], commit_id)
 
 
@@ -124,7 +124,7 @@ def _judge_placement(host: Host, row: TaskRow) -> None:
     assert host.node.scheduler is not None
     *earlier, new = record_of(row.record).attempts
     state = checkpoints.resume_state(row.id, spec_of(row.spec), Record(earlier))
-    holder = host.node.scheduler.registry.get(state.only_on)
+    holder = host.node.scheduler.registry.get(state.required_worker)
     if holder is None or holder.node_id == new.worker or state.fallback is not None:
         return
     if not holder.is_connected and host.monotonic() < holder.lost_at + REBOOT_S:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec
 from tests.sim.sweeps import new_array
 from tests.sim.violation import Violation
@@ -39,7 +39,7 @@ def submit_conversions(world: World, plans: list[Plan]) -> None:
     archives = {f"{number:064x}": {str(number): 0} for number in numbers}
     spec = ArraySpec(((1, len(plans)),), send=("{#}",), archives=archives)
     array = new_array(world, replace(CONVERSION, submitted_s=world.utc_s), spec)
-    world.plans.update({entry_id(array.id, number): plans[number - 1] for number in numbers})
+    world.plans.update({array_task_id(array.id, number): plans[number - 1] for number in numbers})
     world.clients.submit_as([array])
 
 

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
-from taskd.core.tasks.backlog import Backlog, BacklogLoader, Parts
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.backlog import Backlog, BacklogLoader, RowColumns
+from taskd.core.tasks.history import RetainedRow
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import (
     AttemptEnded,
@@ -64,7 +64,7 @@ class Database:
         for new in commit.inserted:
             assert new.id not in rows, "a task is inserted twice"
             rows[new.id] = new
-        for new in commit.taken:
+        for new in commit.replicated:
             old = rows.get(new.id)
             if old is None or new.commit_id.rank() > old.commit_id.rank():
                 rows[new.id] = new
@@ -109,7 +109,7 @@ class Database:
                 unfinished = (row for row in self._above(after) if row.state < TaskState.SUCCEEDED)
                 rows, after_page = _paged(unfinished, self.page, lambda row: row.id)
                 return ev.BacklogRead(call, sort_out(rows), after_page)
-            case fx.ReadLacking(call, version_vector, after):
+            case fx.ReadMissingRows(call, version_vector, after):
                 return self._read_lacking(call, version_vector, after)
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, [self.rows[task_id] for task_id in ids if task_id in self.rows])
@@ -118,13 +118,13 @@ class Database:
                 return ev.IdsRead(call, *_paged(above, 4 * self.page, lambda task_id: task_id))
             case fx.ReadStates(call, ids):
                 return ev.StatesRead(call, states_of(self.rows, ids))
-            case fx.ReadEntries(call, array):
-                return ev.EntriesRead(call, *count_entries(self.rows, array))
-            case fx.ReadOld(call, before_s, old_commits, after):
+            case fx.ReadArrayTaskCounts(call, array):
+                return ev.ArrayTaskCountsRead(call, *count_entries(self.rows, array))
+            case fx.ReadExpired(call, before_s, old_commits, after):
                 old = old_ids(self.rows, before_s, old_commits, after)
                 return ev.IdsRead(call, *_paged(old, 2 * self.page, lambda id: id))
-            case fx.ReadNotable(call, notability, before):
-                return ev.NotableRead(
+            case fx.ReadRetained(call, notability, before):
+                return ev.RetainedRead(
                     call, *_paged(notable_rows(self.rows, notability, before), 4 * self.page, lambda row: row.id)
                 )
         raise TypeError(effect)
@@ -161,17 +161,21 @@ def states_of(rows: Mapping[bytes, TaskRow], ids: Iterable[bytes]) -> dict[bytes
 
 def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int, int], int | None]:
     """How many entries of an array have a row, by state; and the greatest number."""
-    entries = [row for row in rows.values() if is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(array)]
-    return Counter(row.state for row in entries), max((number_of(row.id) for row in entries), default=None)
+    entries = [
+        row
+        for row in rows.values()
+        if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array)
+    ]
+    return Counter(row.state for row in entries), max((array_index_of(row.id) for row in entries), default=None)
 
 
-def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[NotableRow]:
+def notable_rows(rows: Mapping[bytes, TaskRow], notability: int, before: bytes) -> list[RetainedRow]:
     """The notable tasks below an id, newest first."""
     ids = sorted(
         (row.id for row in rows.values() if row.notability == notability and (not before or row.id < before)),
         reverse=True,
     )
-    return [NotableRow(*(getattr(rows[task_id], name) for name in NotableRow.__struct_fields__)) for task_id in ids]
+    return [RetainedRow(*(getattr(rows[task_id], name) for name in RetainedRow.__struct_fields__)) for task_id in ids]
 
 
 def old_ids(
@@ -179,8 +183,8 @@ def old_ids(
 ) -> list[bytes]:
     """The ids of tasks that are old and may be purged: an entry when its array is old too, and the array when
     no entry is left."""
-    arrays = {array_prefix_of(row.id): row for row in rows.values() if is_array(row.id)}
-    array_counts = {array_prefix_of(task_id) for task_id in rows if is_entry(task_id)}
+    arrays = {array_task_id_prefix(row.id): row for row in rows.values() if is_array(row.id)}
+    array_counts = {array_task_id_prefix(task_id) for task_id in rows if is_array_task(task_id)}
     old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
 
     def is_old(row: TaskRow) -> bool:
@@ -188,8 +192,8 @@ def old_ids(
 
     def may_go(task_id: bytes) -> bool:
         if is_array(task_id):
-            return array_prefix_of(task_id) not in array_counts
-        return not is_entry(task_id) or is_old(arrays.get(array_prefix_of(task_id), rows[task_id]))
+            return array_task_id_prefix(task_id) not in array_counts
+        return not is_array_task(task_id) or is_old(arrays.get(array_task_id_prefix(task_id), rows[task_id]))
 
     return sorted(row.id for row in rows.values() if row.id > after and is_old(row) and may_go(row.id))
 
@@ -224,7 +228,7 @@ class JournalFile:
         for change in self.changes:
             if change.term is not None and (term is None or change.term.rank() > term.rank()):
                 term = change.term
-            for key in change.begun:
+            for key in change.launched:
                 begun[key] = None
             for outcome in change.ended:
                 begun.pop(outcome.key, None)
@@ -245,9 +249,9 @@ def sort_out(rows: Iterable[TaskRow]) -> Backlog:
     """Unfinished tasks as a Backlog. Raises msgspec.DecodeError where one is damaged."""
     backlog_loader = BacklogLoader()
     rows = list(rows)
-    whole = {parts[0] for parts in backlog_loader.sift(map(_parts, rows))}
+    whole = {parts[0] for parts in backlog_loader.add_tasks(map(_parts, rows))}
     return backlog_loader.backlog([row for row in rows if row.id in whole])
 
 
-def _parts(row: TaskRow) -> Parts:
+def _parts(row: TaskRow) -> RowColumns:
     return row.id, row.state, row.priority, row.queue, row.type, row.owner, row.submitted_s, row.spec, row.record

@@ -11,7 +11,7 @@ from random import Random
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.spec import to_thousandths
+from taskd.core.tasks.spec import to_milli_units
 from tests.sim.disk import JournalFile
 from tests.sim.host import Host
 from tests.sim.network import Way
@@ -467,10 +467,10 @@ def changed_offer(world: World, random: Random) -> bool:
         return False
     host = random.choice(hosts)
     slots = random.randint(1, 3)
-    host.offer = replace(host.offer, slots=slots, capacity=host.offer.capacity | {"cpus": to_thousandths(slots)})
-    closed = replace(host.offer, slots=0, closed="paused")
+    host.offer = replace(host.offer, slots=slots, capacity=host.offer.capacity | {"cpus": to_milli_units(slots)})
+    closed = replace(host.offer, slots=0, unavailable_reason="paused")
     host.is_to_move_tasks |= slots == 1
-    host.hear(host.tell, ev.OfferChanged(closed, ends_running=slots == 1))
+    host.hear(host.tell, ev.OfferChanged(closed, stops_running=slots == 1))
     world.engine.after(float(slots), lambda: host.hear(host.tell, ev.OfferChanged(host.offer)))
     return True
 

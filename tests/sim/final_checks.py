@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import (
+    array_index_of,
+    array_task_id,
+    array_task_id_prefix,
+    indexes_from,
+    is_array,
+    is_array_task,
+)
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from tests.sim.rows import is_final, rank, spec_of
@@ -152,18 +159,18 @@ def _check_entries(world: World, array: TaskRow) -> None:
     """Each number has one row, unless the array was cancelled; and if the array succeeded, all its entries did."""
     rows, checker = world.schedulers[0].database.rows, world.checker
     spec = array_of(array)
-    numbers = set(numbers_from(spec, 0))
+    numbers = set(indexes_from(spec, 0))
     entries = {
         row.id: row
         for row in rows.values()
-        if is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(array.id)
+        if is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(array.id)
     }
-    if strange := [short(task_id) for task_id in entries if number_of(task_id) not in numbers]:
+    if strange := [short(task_id) for task_id in entries if array_index_of(task_id) not in numbers]:
         raise Violation("14", f"{', '.join(strange)} are entries that their array does not have")
     if was_cancelled(array):
         return
     for number in numbers:
-        task_id = entry_id(array.id, number)
+        task_id = array_task_id(array.id, number)
         entry = entries.get(task_id)
         if entry is None and task_id not in checker.purged and task_id not in checker.excused:
             raise Violation("14", f"{short(task_id)} never came, and its array is {TaskState(array.state).name}")
@@ -178,7 +185,7 @@ def _check_memory(world: World) -> None:
         if scheduler is not None:
             leader = getattr(scheduler, "leader", scheduler)
             if leader is not None:
-                if leader.task_cache.tasks or leader.task_cache.queue.waiting():
+                if leader.task_cache.tasks or leader.task_cache.queue.waiting_counts():
                     raise Violation("11", f"{host.name} keeps tasks in memory")
                 for known in leader.registry:
                     if known.assigned or any(known.used.values()):

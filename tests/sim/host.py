@@ -15,7 +15,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import CommitId, Term
-from taskd.protocol.session import Standing
+from taskd.protocol.session import LeadershipStatus
 from taskd.scheduler.disk.outbox import Outbox
 from tests.sim.clients import Relay
 from tests.sim.disk import JournalFile
@@ -44,7 +44,7 @@ class _ObservedNode(Node):
     given_up: set[msg.AttemptKey]
 
     def _dispatch(self, sender: int, message: msg.Message, now: float) -> None:
-        if type(message) is msg.Cancel and message.is_given_up:
+        if type(message) is msg.Cancel and message.is_abandoned:
             self.given_up.update(message.keys)
         super()._dispatch(sender, message, now)
 
@@ -117,12 +117,13 @@ class Host:
         self._do: dict[type[fx.Effect], Callable[[Any], None]] = {
             fx.Send: self._send, fx.Disconnect: self._disconnect, fx.Commit: self._commit,
             **dict.fromkeys(fx.Read.__subclasses__(), self._read),
-            fx.Reply: self._reply, fx.Announce: self._announce, fx.AnnounceNode: self._ignore, fx.Forged: self._ignore,
+            fx.Reply: self._reply, fx.Announce: self._announce, fx.AnnounceNode: self._ignore,
+            fx.ReportForgery: self._ignore,
             fx.AnnounceRows: self._announce_rows, fx.Superseded: self._superseded,
-            fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.EndDelivery: self._kill,
+            fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.AbortDelivery: self._kill,
             fx.WriteJournal: self._journal,
             fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
-            fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore, fx.TakeBack: self._ignore,
+            fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore, fx.RecallCalls: self._ignore,
             fx.CacheArchives: lambda effect: world.count_fault("download_ahead"),
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip
@@ -225,16 +226,16 @@ class Host:
         send = outbox.send
 
         def observed(node_id: int, message: msg.Message) -> None:
-            if type(message) is msg.Cancel and message.is_given_up:
+            if type(message) is msg.Cancel and message.is_abandoned:
                 for key in message.keys:
                     self.world.partitions.on_stop_decided(self, key)
             send(node_id, message)
 
         outbox.send = observed  # type: ignore[method-assign]
 
-    def standing(self) -> Standing:
+    def standing(self) -> LeadershipStatus:
         """What the daemon reports to a node of another version."""
-        return Standing(self.node.leads_or_claims, self.node.may_lead)
+        return LeadershipStatus(self.node.leads_or_claims, self.node.may_lead)
 
     def _store_id(self) -> bytes:
         """A shared database does not tell nodes apart."""
@@ -594,7 +595,7 @@ class Host:
     def _terminate(self, effect: fx.Terminate) -> None:
         self.processes.terminate(effect.key)
 
-    def _kill(self, effect: fx.Kill | fx.EndDelivery) -> None:
+    def _kill(self, effect: fx.Kill | fx.AbortDelivery) -> None:
         self.processes.kill(effect.key)
 
     def _journal(self, effect: fx.WriteJournal) -> None:

@@ -13,11 +13,20 @@ from typing import TYPE_CHECKING
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, RAN_TWICE, RETURNS_KEPT, Attempt, Outcome, TaskSpec, TaskState
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
+from taskd.core.tasks.privilege_guards import SUBMITTERS_LABEL
+from taskd.core.tasks.spec import (
+    NOTIFY,
+    NOTIFYING_MAX,
+    RAN_TWICE,
+    REJECTIONS_KEPT,
+    Attempt,
+    Outcome,
+    TaskSpec,
+    TaskState,
+)
 from taskd.errors import TaskdError
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptKey, CommitId, TaskRow, Term
+from taskd.protocol.messages import EMPTY_OFFER, AttemptEnded, AttemptKey, CommitId, TaskRow, Term
 from tests.sim import history
 from tests.sim.disk import Database, covers
 from tests.sim.rows import incoherence, is_final, key_of, missing_in, rank, record_of, spec_of, token_of
@@ -105,7 +114,7 @@ class Sight:
         self.acknowledged: dict[AttemptKey, None] = {}  # outcomes that this worker may forget
         self.to_announce: dict[bytes, int] = {}  # decisions that replace others which were told
         self.lost_since: dict[int, float] = {}  # workers that have been away since then
-        self.refusals: dict[int, tuple[ev.VersionRefused, float]] = {}  # the latest of each scheduler, and its time
+        self.refusals: dict[int, tuple[ev.VersionRejected, float]] = {}  # the latest of each scheduler, and its time
 
 
 class InvariantChecker:
@@ -154,7 +163,7 @@ class InvariantChecker:
         """A daemon is gone: it owes nothing any more."""
         self.sights[host.index] = Sight()
 
-    def on_version_refused(self, host: Host, event: ev.VersionRefused) -> None:
+    def on_version_refused(self, host: Host, event: ev.VersionRejected) -> None:
         """A node of another version has answered."""
         if event.is_scheduler:
             self.sight(host).refusals[event.node_id] = (event, self.world.engine.now)
@@ -300,7 +309,7 @@ class InvariantChecker:
             is_fresh = self.world.engine.now - REFUSAL_FRESH_S < heard_at <= decided_after
             if not is_fresh or node_id in host.peers.open:
                 continue
-            if refusal.leads:
+            if refusal.is_leader:
                 raise Violation("29", f"{host.name} claims while {refusal.name} leads with another version")
             if refusal.is_newer and refusal.may_lead:
                 raise Violation("29", f"{host.name} claims while {refusal.name} would lead with a newer version")
@@ -330,7 +339,7 @@ class InvariantChecker:
             if is_closed and key not in self.closed:
                 self.closed[key] = commit_id
                 if attempt.outcome is Outcome.LOST:
-                    self._check_patience(host, attempt, key, commit_id, is_cancelled=record.cancel_wanted)
+                    self._check_patience(host, attempt, key, commit_id, is_cancelled=record.cancel_requested)
             if token_of(attempt) in known or key in self.minted:
                 continue
             if (attempt.term, attempt.lsn) != (commit_id.term, commit_id.lsn):
@@ -413,7 +422,7 @@ class InvariantChecker:
         self.world.absences.before_write(host, commit, self.commit_ids.get(host.index))
         rows = host.database.rows
         changed: dict[bytes, TaskRow | None] = {}
-        for row in (*commit.inserted, *commit.updated, *commit.taken):
+        for row in (*commit.inserted, *commit.updated, *commit.replicated):
             changed[row.id] = rows.get(row.id)
         if commit.purges:
             changed.update(rows)
@@ -531,7 +540,7 @@ class InvariantChecker:
     def _sent_cancel(self, host: Host, to: int, message: msg.Cancel) -> None:
         for key in message.keys:
             self.world.adoptions.on_cancel(host, key)
-            if message.is_given_up:
+            if message.is_abandoned:
                 self.world.partitions.on_stop_sent(host, key)
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
@@ -556,7 +565,7 @@ class InvariantChecker:
     def _look_behind(self, host: Host, context: Reign, copy: Copy) -> None:
         """A standby that acknowledges nothing for twice the grace counts as gone."""
         commit = context.commits.get(copy.lsn + 1)
-        if commit is not None and self.world.engine.now - commit[0] >= 2 * host.settings.copy_wait_s - 0.01:
+        if commit is not None and self.world.engine.now - commit[0] >= 2 * host.settings.replication_wait_s - 0.01:
             copy.is_behind = True
 
     def _on_replicated(self, host: Host, sender: int, message: msg.Replicated) -> None:
@@ -663,7 +672,7 @@ class InvariantChecker:
 
     def _sent_register(self, host: Host, to: int, message: msg.Register) -> None:
         term = message.term
-        if term is None or term.node_id != to or message.offer == NOTHING_OFFERED:
+        if term is None or term.node_id != to or message.offer == EMPTY_OFFER:
             return  # It says only that it obeys another, or obeyed an earlier life of this one.
         for key in host.processes.running:
             if key not in message.held:
@@ -757,7 +766,7 @@ class InvariantChecker:
         keys = [key_of(row, attempt) for attempt in returned]
         if any(key in self.begun and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
             raise Violation("33", f"{host.name} calls an attempt of {short(row.id)} returned, and its code has run")
-        if len(returned) > RETURNS_KEPT + len(self.world.hosts):
+        if len(returned) > REJECTIONS_KEPT + len(self.world.hosts):
             raise Violation("33", f"{host.name} keeps {len(returned)} returns of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
@@ -806,7 +815,7 @@ class InvariantChecker:
         if any(share > 1000 for share in shares.values()):
             raise Violation("18", f"{host.name} overcommits a GPU: {dict(shares)}")
 
-    def on_begun(self, host: Host, begin: fx.Begin) -> None:
+    def on_begun(self, host: Host, begin: fx.LaunchRequest) -> None:
         """A worker starts a process."""
         key = begin.key
         if key in self.begun:
@@ -844,7 +853,7 @@ class InvariantChecker:
 
     def on_reply(self, host: Host, wish: Wish, effect: fx.Reply) -> None:
         """A client's call is answered by the leader."""
-        if isinstance(effect.answer, TaskdError):
+        if isinstance(effect.value, TaskdError):
             return
         rows = self._disk(host).rows
         if wish.kind == "submit":
@@ -860,13 +869,13 @@ class InvariantChecker:
         elif wish.kind == "queue":
             self.world.tenants.on_reply(host, wish)
         elif wish.kind == "cancel":
-            answer = effect.answer
+            answer = effect.value
             assert isinstance(answer, list)
             for task_id in answer:
                 row = rows.get(task_id)
                 if row is None and task_id in self.purged:
                     continue  # The answer waited for a standby for so long that its task's time was over.
-                if row is None or not (is_final(row) or record_of(row.record).cancel_wanted):
+                if row is None or not (is_final(row) or record_of(row.record).cancel_requested):
                     raise Violation("6", f"{host.name} says that {short(task_id)} is cancelled, and has not so on disk")
 
     def _check_accepted(self, host: Host, row: TaskRow, durability: str) -> None:

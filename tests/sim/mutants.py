@@ -18,27 +18,27 @@ from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog as backlog_module
-from taskd.core.tasks import bounds as bounds_module
 from taskd.core.tasks import checkpoints as checkpoints_module
 from taskd.core.tasks import retry
 from taskd.core.tasks import scheduling_class as class_module
-from taskd.core.tasks.arrays import array_prefix_of, number_of
+from taskd.core.tasks import size_limits as bounds_module
+from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.devices import DeviceLoads
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
+from taskd.core.tasks.privilege_guards import rejected_kinds
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Attempt, Condition, Outcome, Record, ResumeState, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.worker_refusals import refused_by
 from taskd.node import Node
 from taskd.protocol import messages as msg
 from taskd.scheduler import scheduler as scheduler_module
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.disk import metadata as metadata_module
-from taskd.scheduler.disk.ages import COUNT, Ages
+from taskd.scheduler.disk.ages import LEADER_TIME_WATERMARK, Ages
 from taskd.scheduler.disk.nodes import KnownNodes
 from taskd.scheduler.disk.outbox import Continue, Outbox
 from taskd.scheduler.disk.recent_changes import RecentChanges
@@ -63,13 +63,13 @@ from taskd.scheduler.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.at_most_once import AtMostOnceGuard
 from taskd.scheduler.leader.breakers import Breaker, Breakers
-from taskd.scheduler.leader.dependencies import Dependencies, _EndedUpstream
+from taskd.scheduler.leader.dependencies import Dependencies, _FinishedUpstream
 from taskd.scheduler.leader.dispatch import Dispatch
 from taskd.scheduler.leader.history_review import HistoryReview
 from taskd.scheduler.leader.late_results import LateResults
 from taskd.scheduler.leader.leader import Leader
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
-from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.memory_estimates import MemoryEstimator
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.policy import SchedulingPolicy
 from taskd.scheduler.leader.preemption import Preemption
@@ -91,8 +91,8 @@ from taskd.scheduler.signing import Signer
 from taskd.store.postgres import repair as repair_module
 from taskd.worker.state import run_queue as run_queue_module
 from taskd.worker.state import worker as worker_module
-from taskd.worker.state.begun_attempt import BegunAttempt
 from taskd.worker.state.failing_groups import FailingGroups
+from taskd.worker.state.launched_attempt import LaunchedAttempt
 from taskd.worker.state.run_queue import Allocation, RunQueue
 from taskd.worker.state.worker import Worker
 from tests.sim import disk as disk_module
@@ -164,7 +164,7 @@ def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
     def eager(outbox: Outbox) -> list[fx.Effect]:
         early = [effect for effect in outbox._open_batch.effects if is_early(effect)]
         outbox._open_batch.effects = [effect for effect in outbox._open_batch.effects if not is_early(effect)]
-        return [*outbox._with_durability(early, is_copied=False), *release(outbox)]
+        return [*outbox._with_durability(early, is_replicated=False), *release(outbox)]
 
     patch.set(Outbox, "release", eager)
 
@@ -231,8 +231,12 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
     take = Leader.on_submitted
 
     def hasty(leader: Leader, event: ev.Submitted, now: float) -> None:
-        is_later_part = ("list", event.list_id) in leader.admission.promised
-        take(leader, ev.Submitted(event.call, [], event.rest, None, event.list_id) if is_later_part else event, now)
+        is_later_part = ("list", event.list_id) in leader.admission.reserved
+        take(
+            leader,
+            ev.Submitted(event.call, [], event.remaining_demand, None, event.list_id) if is_later_part else event,
+            now,
+        )
 
     patch.set(Leader, "on_submitted", hasty)
 
@@ -281,31 +285,33 @@ def announces_before_the_commit(patch: Patch) -> None:
 @mutant
 def waits_for_no_standby(patch: Patch) -> None:
     """Effects are released before replication although a standby is in sync."""
-    patch.set(StandbyTracker, "_check_copies", _nothing)
+    patch.set(StandbyTracker, "_update_durability", _nothing)
 
 
 @mutant
 def waits_long_for_a_dead_standby(patch: Patch) -> None:
     """The last standby crashes, and the leader waits as long as it would for a silent one."""
-    patch.set(SchedulerSettings, "lost_standby_wait_s", SchedulerSettings.copy_wait_s)
+    patch.set(SchedulerSettings, "lost_standby_wait_s", SchedulerSettings.replication_wait_s)
 
 
 @mutant
 def says_replicated_without_a_copy(patch: Patch) -> None:
     """Every accepted task is reported as replicated."""
     answered = Outbox._with_durability
-    patch.set(Outbox, "_with_durability", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
+    patch.set(
+        Outbox, "_with_durability", lambda outbox, effects, is_replicated: answered(outbox, effects, is_replicated=True)
+    )
 
 
 @mutant
 def accepts_alone_against_the_settings(patch: Patch) -> None:
     """Tasks are accepted without the replica that `min_replicas` requires."""
-    patch.set(Scheduler, "lacks_copies", False)
+    patch.set(Scheduler, "is_below_min_replicas", False)
     answered = Outbox._with_durability
 
-    def careless(outbox: Outbox, effects: list[fx.Effect], is_copied: bool) -> list[fx.Effect]:
-        outbox.refuses_local = False
-        return answered(outbox, effects, is_copied=is_copied)
+    def careless(outbox: Outbox, effects: list[fx.Effect], is_replicated: bool) -> list[fx.Effect]:
+        outbox.requires_replica = False
+        return answered(outbox, effects, is_replicated=is_replicated)
 
     patch.set(Outbox, "_with_durability", careless)
 
@@ -325,7 +331,7 @@ def standby_answers_before_its_commit(patch: Patch) -> None:
     """A standby acknowledges rows before persisting them."""
 
     def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
-        standby._outbox.at_once(fx.Send(message.term.node_id, message))
+        standby._outbox.emit_now(fx.Send(message.term.node_id, message))
 
     patch.set(Standby, "_send_when_durable", at_once)
 
@@ -337,7 +343,7 @@ def standby_answers_while_it_catches_up(patch: Patch) -> None:
 
     def eager(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
         replicate(standby, sender, message, now)
-        if standby.stage is Stage.CATCHING_UP and message.is_last and standby._is_of_leader(sender, message.term):
+        if standby.stage is Stage.CATCHING_UP and message.is_last and standby._is_from_leader(sender, message.term):
             standby._send_when_durable(msg.Replicated(message.term, message.lsn))
 
     patch.set(Standby, "on_replicate", eager)
@@ -352,7 +358,7 @@ def advances_with_the_first_page(patch: Patch) -> None:
     take_page = Standby.on_page
 
     def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
-        if standby._is_of_leader(sender, page.term):
+        if standby._is_from_leader(sender, page.term):
             standby._outbox.advance_version_vector(page.version_vector)
         take_page(standby, sender, page, now)
 
@@ -385,24 +391,24 @@ def remembers_nothing_recent(patch: Patch) -> None:
 @mutant
 def streams_half_of_a_commit(patch: Patch) -> None:
     """A replicated commit omits one row."""
-    parts = standbys_module._parts
+    parts = standbys_module._split_commit
 
     def half(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
         updated = commit.updated[:-1] if len(commit.updated) > 1 else commit.updated
         return parts(term, replace(commit, updated=updated), lsn)
 
-    patch.set(standbys_module, "_parts", half)
+    patch.set(standbys_module, "_split_commit", half)
 
 
 @mutant
 def streams_no_purges(patch: Patch) -> None:
     """Purges are not replicated."""
-    parts = standbys_module._parts
+    parts = standbys_module._split_commit
 
     def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
         return [replace(part, purged=()) for part in parts(term, commit, lsn)]
 
-    patch.set(standbys_module, "_parts", keeping)
+    patch.set(standbys_module, "_split_commit", keeping)
 
 
 @mutant
@@ -435,14 +441,14 @@ def purges_at_once(patch: Patch) -> None:
 def trusts_the_clock(patch: Patch) -> None:
     """A task expires by the wall clock alone."""
     patch.set(
-        Ages, "older_than", lambda ages, age_s: {it.commit_id.term: it.commit_id.lsn for it in ages.stamps.commits}
+        Ages, "lsns_older_than", lambda ages, age_s: {it.commit_id.term: it.commit_id.lsn for it in ages.stamps.commits}
     )
 
 
 @mutant
 def trusts_the_count(patch: Patch) -> None:
     """A task expires by the `leader seconds` counter alone."""
-    patch.set(purge_module, "ReadOld", lambda call, before_s, *rest: fx.ReadOld(call, float("inf"), *rest))
+    patch.set(purge_module, "ReadExpired", lambda call, before_s, *rest: fx.ReadExpired(call, float("inf"), *rest))
 
 
 @mutant
@@ -451,7 +457,7 @@ def joins_the_count_without_its_stamps(patch: Patch) -> None:
     merge = metadata_module.MetadataTable.merge
 
     def mixing(table: metadata_module.MetadataTable, rows: Any, theirs: Any) -> list[msg.MetadataRow]:
-        ours = table.get("mark", "", COUNT)
+        ours = table.get("mark", "", LEADER_TIME_WATERMARK)
         if ours is not None and ours.key in rows:
             rows[ours.key] = replace(rows[ours.key], value=ours.value)
         return merge(table, rows, theirs)
@@ -480,7 +486,7 @@ def stamps_each_term_once(patch: Patch) -> None:
 @mutant
 def keeps_no_history(patch: Patch) -> None:
     """A task that returned files is purged after `finished_age_max`."""
-    patch.set(TaskLifecycle, "_mark_notable", _nothing)
+    patch.set(TaskLifecycle, "_mark_retained", _nothing)
 
 
 @mutant
@@ -492,7 +498,7 @@ def ends_the_year_by_the_clock(patch: Patch) -> None:
 @mutant
 def keeps_the_history_for_ever(patch: Patch) -> None:
     """Retention marks are never cleared."""
-    patch.set(purge_module.Purger, "_review_some", _nothing)
+    patch.set(purge_module.Purger, "_review_step", _nothing)
 
 
 @mutant
@@ -504,13 +510,13 @@ def takes_missing_inputs_for_deleted(patch: Patch) -> None:
 @mutant
 def believes_an_old_search_for_inputs(patch: Patch) -> None:
     """A task fails although the scheduler with its inputs returned after the worker searched for them."""
-    judge = missing_inputs.judge_missing_inputs
+    judge = missing_inputs.classify_missing_inputs
 
     def forgetful(task: Task, ended: msg.AttemptEnded, context: Any, standbys: Any, now: float) -> msg.AttemptEnded:
         standbys.last_joined_lsn = 0
         return judge(task, ended, context, standbys, now)
 
-    patch.set(leader_module, "judge_missing_inputs", forgetful)
+    patch.set(leader_module, "classify_missing_inputs", forgetful)
 
 
 @mutant
@@ -522,13 +528,13 @@ def gives_up_schedulers_by_the_clock(patch: Patch) -> None:
 @mutant
 def journals_any_report(patch: Patch) -> None:
     """A worker does not enforce report size limits."""
-    patch.set(worker_module, "bounded_end", lambda ended: ended)
+    patch.set(worker_module, "sanitize_attempt_ended", lambda ended: ended)
 
 
 @mutant
 def believes_any_report(patch: Patch) -> None:
     """The leader relies on workers to enforce report size limits."""
-    patch.set(leader_module, "bounded_end", lambda ended: ended)
+    patch.set(leader_module, "sanitize_attempt_ended", lambda ended: ended)
 
 
 @mutant
@@ -569,7 +575,7 @@ def overlooks_conditions_of_queued_tasks(patch: Patch) -> None:
 @mutant
 def takes_purged_rows_back(patch: Patch) -> None:
     """A purged task is resurrected by a scheduler that missed the purge."""
-    merge = Merger._merge
+    merge = Merger._merge_row
 
     def generous(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, *rest: Any) -> None:
         if mine is None:
@@ -577,13 +583,13 @@ def takes_purged_rows_back(patch: Patch) -> None:
         else:
             merge(merger, row, mine, *rest)
 
-    patch.set(Merger, "_merge", generous)
+    patch.set(Merger, "_merge_row", generous)
 
 
 @mutant
 def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
     """A leader does not forward a purge to its standbys if it never had the purged tasks."""
-    patch.set(Outbox, "remember_purge", _nothing)
+    patch.set(Outbox, "record_purge", _nothing)
     patch.set(Outbox, "repeat_purge", _nothing)
 
 
@@ -604,7 +610,7 @@ def the_newer_row_wins(patch: Patch) -> None:
         if mine is None or row.commit_id.rank() > mine.commit_id.rank():
             merger._write(row, mine, now)
 
-    patch.set(Merger, "_merge", overwrite)
+    patch.set(Merger, "_merge_row", overwrite)
 
 
 @mutant
@@ -628,36 +634,36 @@ def a_lost_attempt_beats_its_result(patch: Patch) -> None:
 @mutant
 def forgets_the_wish_to_cancel(patch: Patch) -> None:
     """The merge drops a cancellation request."""
-    join = join_module.join
+    join = join_module.merge_rows
 
     def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         joined = join(mine, theirs, commit_id)
-        return replace(joined, record=encode(replace(decode_record(joined.record), cancel_wanted=False)))
+        return replace(joined, record=encode(replace(decode_record(joined.record), cancel_requested=False)))
 
-    patch.set(merger_module, "join", forgetful)
+    patch.set(merger_module, "merge_rows", forgetful)
 
 
 @mutant
 def forgets_who_has_cancelled(patch: Patch) -> None:
     """The join drops the name of the administrator."""
-    join = join_module.join
+    join = join_module.merge_rows
 
     def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         joined = join(mine, theirs, commit_id)
         return replace(joined, record=encode(replace(decode_record(joined.record), cancelled_by="")))
 
-    patch.set(merger_module, "join", forgetful)
+    patch.set(merger_module, "merge_rows", forgetful)
 
 
 @mutant
 def forgets_retries(patch: Patch) -> None:
     """The merge drops one side's record that a task was retried."""
-    join = join_module.join
+    join = join_module.merge_rows
 
     def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
         return replace(join(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
 
-    patch.set(merger_module, "join", forgetful)
+    patch.set(merger_module, "merge_rows", forgetful)
 
 
 @mutant
@@ -676,8 +682,8 @@ def shares_a_process_again(patch: Patch) -> None:
 @mutant
 def keeps_the_old_commit_id_after_a_join(patch: Patch) -> None:
     """A merged row keeps its old commit ID, so other schedulers assume that they already have it."""
-    join, adopt = join_module.join, Reconciler.adopt
-    patch.set(merger_module, "join", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
+    join, adopt = join_module.merge_rows, Reconciler.adopt
+    patch.set(merger_module, "merge_rows", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
 
     def quiet(reconciler: Reconciler, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
         adopt(reconciler, row, mine, now)
@@ -738,7 +744,7 @@ def learns_no_epoch_of_others(patch: Patch) -> None:
 def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
     """A scheduler that lost its leader claims although its peers still follow that leader."""
     patch.set(
-        Election, "_is_in_the_way",
+        Election, "_blocks_claim",
         lambda election, peer, now: peer.is_scheduler and peer.may_lead and peer.info.node_id < election.node.node_id,
     )  # fmt: skip
 
@@ -747,7 +753,7 @@ def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
 def claims_over_a_lower_id(patch: Patch) -> None:
     """The first scheduler to claim leads, regardless of its ID."""
     patch.set(
-        Election, "_is_in_the_way",
+        Election, "_blocks_claim",
         lambda election, peer, now: (not peer.has_reported and now < peer.report_due_at)
         or (peer.follows is not None and peer.follows.node_id != election.node.node_id),
     )  # fmt: skip
@@ -780,7 +786,7 @@ def does_not_step_down(patch: Patch) -> None:
 @mutant
 def never_hands_over(patch: Patch) -> None:
     """Leadership never returns to the lowest ID."""
-    patch.set(StandbyTracker, "hand_over_to", lambda standbys, now: None)
+    patch.set(StandbyTracker, "hand_over_target", lambda standbys, now: None)
 
 
 @mutant
@@ -802,7 +808,7 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
 @mutant
 def mints_a_token_twice(patch: Patch) -> None:
     """All attempts in a term have the same lsn."""
-    begin = TaskLifecycle.begin_attempt
+    begin = TaskLifecycle.create_attempt
 
     def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_utc: float) -> msg.AttemptKey:
         lsn, lifecycle._outbox.lsn = lifecycle._outbox.lsn, 1
@@ -810,7 +816,7 @@ def mints_a_token_twice(patch: Patch) -> None:
         lifecycle._outbox.lsn = lsn
         return key
 
-    patch.set(TaskLifecycle, "begin_attempt", again)
+    patch.set(TaskLifecycle, "create_attempt", again)
 
 
 @mutant
@@ -858,7 +864,7 @@ def forgets_the_worker_outbox(patch: Patch) -> None:
 @mutant
 def reports_only_once(patch: Patch) -> None:
     """A worker does not resend unacknowledged outcomes."""
-    patch.set(Worker, "_send_again", _nothing)
+    patch.set(Worker, "_resend_overdue_outcomes", _nothing)
     on_registered = Worker.on_registered
 
     def quiet(worker: Worker, sender: int, message: msg.Registered, now: float) -> None:
@@ -911,7 +917,7 @@ def runs_again_what_must_not(patch: Patch) -> None:
     lose = TaskLifecycle.lose_attempt
 
     def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_utc: float) -> None:
-        if task.spec.on_lost != "fail" or task.record.cancel_wanted:
+        if task.spec.on_lost != "fail" or task.record.cancel_requested:
             return lose(lifecycle, task, reason, cause, now_utc)
         task.record.attempts[-1].ended_utc = now_utc
         lifecycle._close_attempt(task, task.record.attempts[-1], Outcome.LOST)
@@ -923,12 +929,12 @@ def runs_again_what_must_not(patch: Patch) -> None:
 @mutant
 def returns_what_has_started(patch: Patch) -> None:
     """An attempt that the worker has given up counts as returned, although its code has started meanwhile."""
-    reported_end = BegunAttempt.reported_end
+    reported_end = LaunchedAttempt.outcome_for_leader
 
-    def careless(attempt: BegunAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
-        return reported_end(attempt, replace(ended, started_utc=0.0) if attempt.stalled_in else ended)
+    def careless(attempt: LaunchedAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
+        return reported_end(attempt, replace(ended, started_utc=0.0) if attempt.stalled_progress else ended)
 
-    patch.set(BegunAttempt, "reported_end", careless)
+    patch.set(LaunchedAttempt, "outcome_for_leader", careless)
 
 
 @mutant
@@ -940,19 +946,19 @@ def counts_returns_as_failures(patch: Patch) -> None:
 @mutant
 def keeps_all_returns(patch: Patch) -> None:
     """The record of a task grows with each return."""
-    patch.set(lifecycle_module, "_drop_oldest_return", _nothing)
+    patch.set(lifecycle_module, "_drop_oldest_rejection", _nothing)
 
 
 @mutant
 def waits_for_ever_for_a_setup(patch: Patch) -> None:
     """A worker never gives up an attempt that makes no progress."""
-    patch.set(Worker, "_end_stalled_attempts", _nothing)
+    patch.set(Worker, "_kill_stalled_attempts", _nothing)
 
 
 @mutant
 def runs_what_another_may_have_run(patch: Patch) -> None:
     """A scheduler that was down becomes leader and immediately reruns at-most-once tasks."""
-    patch.set(AtMostOnceGuard, "_keep_back", _nothing)
+    patch.set(AtMostOnceGuard, "_hold_back", _nothing)
 
 
 @mutant
@@ -1084,13 +1090,13 @@ def adopts_attempts_of_another_worker(patch: Patch) -> None:
 @mutant
 def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
     """A new leader does not extend the grace period for long-running attempts."""
-    begin = Leader.begin
+    begin = Leader.start
 
     def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         begin(leader, others, now, is_behind=is_behind)
         leader._long_task_deadlines = Deadlines()
 
-    patch.set(Leader, "begin", hasty)
+    patch.set(Leader, "start", hasty)
 
 
 # -- Arrays and chains -------------------------------------------------------------------------------------------------
@@ -1100,7 +1106,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 def ends_without_counting(patch: Patch) -> None:
     """An array finishes when its last tasks do, although other indexes may never have been materialized."""
 
-    def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
+    def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.ArrayTaskCountsRead, now: float) -> None:
         if not tally.unfinished:
             arrays._finish(tally, array, now)
 
@@ -1112,8 +1118,8 @@ def begins_again_at_one(patch: Patch) -> None:
     """A new leader materializes an array again from its first index."""
     found_last = Arrays._restore_progress
 
-    def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
-        found_last(arrays, tally, array, ev.EntriesRead(event.call, event.counts, None), now)
+    def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.ArrayTaskCountsRead, now: float) -> None:
+        found_last(arrays, tally, array, ev.ArrayTaskCountsRead(event.call, event.counts, None), now)
 
     patch.set(Arrays, "_restore_progress", forgetful)
 
@@ -1121,7 +1127,7 @@ def begins_again_at_one(patch: Patch) -> None:
 @mutant
 def drops_results_of_entries_to_come(patch: Patch) -> None:
     """The result of an array task that only another leader materialized is treated as that of a purged task."""
-    patch.set(Arrays, "write_absent", _nothing)
+    patch.set(Arrays, "materialize_missing", _nothing)
 
 
 @mutant
@@ -1139,27 +1145,31 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
 @mutant
 def misses_ends_that_come_by_merge(patch: Patch) -> None:
     """An array task that finished under another leader still counts as unfinished, which stalls its array."""
-    leave = ArrayCounts.remove_entry
+    leave = ArrayCounts.remove_task
 
     def forgetful(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
         leave(array_counts, task_id, state)
-        array_counts.mark_dirty(array_prefix_of(task_id)).unfinished.add(number_of(task_id))
+        array_counts.mark_dirty(array_task_id_prefix(task_id)).unfinished.add(array_index_of(task_id))
 
-    patch.set(ArrayCounts, "remove_entry", forgetful)
+    patch.set(ArrayCounts, "remove_task", forgetful)
 
 
 @mutant
 def fills_the_window_after_cancel(patch: Patch) -> None:
     """A cancelled array materializes more tasks."""
-    end_early = Arrays._end_early
+    end_early = Arrays._abort
 
     def busy(arrays: Arrays, tally: ArrayCount, array: Task, now: float) -> None:
         end_early(arrays, tally, array, now)
-        if tally.array is not None and tally.numbers is not None and (number := tally.peek_unwritten()) is not None:
-            tally.mark_written(number)
-            arrays._write(tally, array, number, now)
+        if (
+            tally.array is not None
+            and tally.pending_indexes is not None
+            and (number := tally.peek_unmaterialized()) is not None
+        ):
+            tally.mark_materialized(number)
+            arrays._materialize(tally, array, number, now)
 
-    patch.set(Arrays, "_end_early", busy)
+    patch.set(Arrays, "_abort", busy)
 
 
 @mutant
@@ -1167,9 +1177,9 @@ def takes_an_array_for_its_sweep(patch: Patch) -> None:
     """A dependent task starts once a retry succeeds, while the rest of the sweep is still running."""
 
     def hasty(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
-        dependencies._ended_upstreams.append(_EndedUpstream(upstream, state, None))
+        dependencies._finished_upstreams.append(_FinishedUpstream(upstream, state, None))
 
-    patch.set(Dependencies, "_on_upstream_ended", hasty)
+    patch.set(Dependencies, "_on_upstream_finished", hasty)
 
 
 @mutant
@@ -1187,14 +1197,16 @@ def limits_each_array_alone(patch: Patch) -> None:
 @mutant
 def releases_after_a_failure(patch: Patch) -> None:
     """A task that requires its dependency to succeed runs after it fails."""
-    patch.set(Condition, "holds", lambda condition, has_succeeded: condition.allows_success or not has_succeeded)
+    patch.set(Condition, "is_satisfied", lambda condition, has_succeeded: condition.allows_success or not has_succeeded)
 
 
 @mutant
 def releases_after_a_success(patch: Patch) -> None:
     """A task that requires its dependency to fail runs after it succeeds."""
-    holds = Condition.holds
-    patch.set(Condition, "holds", lambda condition, has_succeeded: has_succeeded or holds(condition, has_succeeded))
+    holds = Condition.is_satisfied
+    patch.set(
+        Condition, "is_satisfied", lambda condition, has_succeeded: has_succeeded or holds(condition, has_succeeded)
+    )
 
 
 @mutant
@@ -1202,7 +1214,7 @@ def shares_an_exclusive_worker(patch: Patch) -> None:
     """An exclusive task occupies only the CPUs that it requests."""
     patch.set(registry_module.KnownWorker, "needs_of", lambda worker, scheduling_class: scheduling_class.needs)
     patch.set(RunQueue, "_with_whole_worker", lambda run_queue, spec: spec)
-    patch.set(RunQueue, "_may_start", lambda run_queue, spec: True)
+    patch.set(RunQueue, "_exclusivity_allows", lambda run_queue, spec: True)
 
 
 @mutant
@@ -1247,7 +1259,7 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
 @mutant
 def forgets_rows_that_came_alone(patch: Patch) -> None:
     """Unreplicated rows are not flagged, and never reach another scheduler."""
-    patch.set(Outbox, "expect_unreplicated", _nothing)
+    patch.set(Outbox, "set_has_unreplicated", _nothing)
 
 
 @mutant
@@ -1284,15 +1296,15 @@ def brings_forgotten_nodes_back(patch: Patch) -> None:
 @mutant
 def takes_removed_rows_back(patch: Patch) -> None:
     """A merge takes every queue, schedule and node that is missing locally."""
-    join = metadata_module._join
-    patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if mine else other)
+    join = metadata_module._merge_row
+    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: join(mine, other, *known) if mine else other)
 
 
 @mutant
 def keeps_rows_that_others_have_removed(patch: Patch) -> None:
     """A scheduler that returns and leads keeps the queues, schedules and nodes that the others deleted."""
-    join = metadata_module._join
-    patch.set(metadata_module, "_join", lambda mine, other, *known: join(mine, other, *known) if other else mine)
+    join = metadata_module._merge_row
+    patch.set(metadata_module, "_merge_row", lambda mine, other, *known: join(mine, other, *known) if other else mine)
 
 
 @mutant
@@ -1301,7 +1313,7 @@ def standby_keeps_removed_rows(patch: Patch) -> None:
     write = Standby._write_metadata
 
     def adding(standby: Standby, given_lsn: int) -> None:
-        standby._metadata_of_pages = standby._metadata._rows | standby._metadata_of_pages
+        standby._page_metadata = standby._metadata._rows | standby._page_metadata
         write(standby, given_lsn)
 
     patch.set(Standby, "_write_metadata", adding)
@@ -1310,7 +1322,7 @@ def standby_keeps_removed_rows(patch: Patch) -> None:
 @mutant
 def lets_a_change_undo_a_removal(patch: Patch) -> None:
     """A deleted row is resurrected if a scheduler that missed the deletion changed it."""
-    join = metadata_module._join
+    join = metadata_module._merge_row
 
     def by_last_change(mine: Any, other: Any, ours: Any, theirs: Any) -> Any:
         if mine is None or other is None:
@@ -1318,7 +1330,7 @@ def lets_a_change_undo_a_removal(patch: Patch) -> None:
             return None if is_known(row.commit_id) else row
         return join(mine, other, ours, theirs)
 
-    patch.set(metadata_module, "_join", by_last_change)
+    patch.set(metadata_module, "_merge_row", by_last_change)
 
 
 @mutant
@@ -1355,7 +1367,7 @@ def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
 @mutant
 def takes_pages_of_who_is_gone(patch: Patch) -> None:
     """A candidate skips a crashed scheduler, but still merges its last page after loading the tasks."""
-    patch.set(Merger, "_is_given_up", lambda merger, source: False)
+    patch.set(Merger, "_is_abandoned", lambda merger, source: False)
 
 
 @mutant
@@ -1409,13 +1421,13 @@ def compares_with_what_it_did_not_read(patch: Patch) -> None:
 @mutant
 def forgets_where_tasks_came_in(patch: Patch) -> None:
     """A task submitted through a node with only the worker key is placed on a worker with the scheduler key."""
-    patch.set(class_module, "kinds_of", lambda *_: 0)
+    patch.set(class_module, "task_kinds", lambda *_: 0)
 
 
 @mutant
 def believes_a_worker_key_about_users(patch: Patch) -> None:
     """A worker that runs tasks as their submitters gets a task whose submitter only a worker vouches for."""
-    patch.set(registry_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
+    patch.set(registry_module, "rejected_kinds", lambda labels, **_: rejected_kinds(labels, trusts_workers=True))
 
 
 # -- Who goes next -----------------------------------------------------------------------------------------------------
@@ -1444,7 +1456,9 @@ def counts_from_zero(patch: Patch) -> None:
 def prefetches_limited_tasks(patch: Patch) -> None:
     """Tasks that are subject to a limit are prefetched."""
     patch.set(
-        SchedulingPolicy, "is_capped", lambda order, scheduling_class: order.stopped_by(scheduling_class) is not None
+        SchedulingPolicy,
+        "is_limited",
+        lambda order, scheduling_class: order.blocking_limit(scheduling_class) is not None,
     )
 
 
@@ -1551,13 +1565,13 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
 @mutant
 def reserves_no_worker(patch: Patch) -> None:
     """Small tasks take every free slot and starve a large task."""
-    patch.set(Reservations, "on_no_room", _nothing)
+    patch.set(Reservations, "on_no_capacity", _nothing)
 
 
 @mutant
 def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
     """Tasks that a reservation blocked are not reconsidered when it ends."""
-    patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
+    patch.set(PlacementRules, "_retry_blocked_workers", lambda rules: rules.blocked_workers.clear())
     patch.set(ReadyQueue, "mark_all_fresh", _nothing)
 
 
@@ -1577,13 +1591,13 @@ def excludes_the_last_worker(patch: Patch) -> None:
 def prefetches_before_the_first_success(patch: Patch) -> None:
     """Array tasks are prefetched before any has succeeded on the worker, so a broken worker fails them all."""
     patch.set(Breakers, "may_prefetch", lambda *_: True)
-    patch.set(FailingGroups, "on_ended", _nothing)
+    patch.set(FailingGroups, "record_outcome", _nothing)
 
 
 @mutant
 def retries_where_it_has_failed(patch: Patch) -> None:
     """A retry is placed on the worker where the task just failed, because that worker is free."""
-    patch.set(rules_module, "avoided_by", lambda *_: frozenset())
+    patch.set(rules_module, "avoided_workers", lambda *_: frozenset())
 
 
 @mutant
@@ -1601,7 +1615,7 @@ def trusts_a_worker_after_one_success(patch: Patch) -> None:
 @mutant
 def fails_all_that_was_sent_ahead(patch: Patch) -> None:
     """A broken worker keeps starting prefetched calls until the leader recalls them."""
-    patch.set(FailingGroups, "on_ended", _nothing)
+    patch.set(FailingGroups, "record_outcome", _nothing)
 
 
 @mutant
@@ -1621,7 +1635,7 @@ def allows_no_probe(patch: Patch) -> None:
 @mutant
 def compares_calls_with_a_full_worker(patch: Patch) -> None:
     """A worker that is busy with other tasks counts as healthy, so bad inputs eject every available worker."""
-    patch.set(PlacementRules, "_is_peer", lambda *_: True)
+    patch.set(PlacementRules, "_is_breaker_peer", lambda *_: True)
 
 
 @mutant
@@ -1633,7 +1647,7 @@ def blames_all_workers_for_bad_inputs(patch: Patch) -> None:
 @mutant
 def forgives_503_for_ever(patch: Patch) -> None:
     """A call is requeued after every 503, without limit."""
-    patch.set(retry, "forgives_unavailable", lambda *_: True)
+    patch.set(retry, "is_unavailable_retry_free", lambda *_: True)
 
 
 @mutant
@@ -1662,7 +1676,7 @@ def places_calls_without_regard_to_capacity(patch: Patch) -> None:
 @mutant
 def spends_a_retry_on_503(patch: Patch) -> None:
     """A 503 consumes a retry like any other failure."""
-    patch.set(retry, "forgives_unavailable", _nothing)
+    patch.set(retry, "is_unavailable_retry_free", _nothing)
 
 
 @mutant
@@ -1679,16 +1693,16 @@ def notifies_without_a_limit(patch: Patch) -> None:
 
 
 def _alter_refusals(patch: Patch, **changes: bool) -> None:
-    on_refused = OtherVersions.on_refused
+    on_refused = OtherVersions.on_rejected
     patch.set(
-        OtherVersions, "on_refused", lambda others, event, now: on_refused(others, replace(event, **changes), now)
+        OtherVersions, "on_rejected", lambda others, event, now: on_refused(others, replace(event, **changes), now)
     )
 
 
 @mutant
 def claims_beside_another_version(patch: Patch) -> None:
     """A scheduler claims although a scheduler of another version reports `leads`."""
-    _alter_refusals(patch, leads=False)
+    _alter_refusals(patch, is_leader=False)
 
 
 @mutant
@@ -1706,7 +1720,7 @@ def believes_a_worker_that_it_leads(patch: Patch) -> None:
 @mutant
 def waits_for_a_silent_version(patch: Patch) -> None:
     """The `refusal` from a leader of another version remains valid long after that leader has died."""
-    patch.set(other_versions_module, "REFUSAL_VALID_S", 3600.0)
+    patch.set(other_versions_module, "REJECTION_VALID_S", 3600.0)
 
 
 @mutant
@@ -1724,12 +1738,12 @@ def leads_no_workers_for_ever(patch: Patch) -> None:
 @mutant
 def joins_copies_by_the_outcome(patch: Patch) -> None:
     """A stale snapshot from a leader that abandoned the attempt wins over another leader's newer snapshots."""
-    join = join_module._join_attempt
+    join = join_module._merge_attempt
 
     def by_outcome(one: Attempt, other: Attempt) -> Attempt:
-        return replace(join(one, other), copies=max(one, other, key=join_module._progress).copies)
+        return replace(join(one, other), snapshots=max(one, other, key=join_module._progress).snapshots)
 
-    patch.set(join_module, "_join_attempt", by_outcome)
+    patch.set(join_module, "_merge_attempt", by_outcome)
 
 
 @mutant
@@ -1739,7 +1753,7 @@ def takes_the_copy_of_a_cut_off_attempt(patch: Patch) -> None:
 
     def for_any_attempt(lifecycle: TaskLifecycle, report: msg.AttemptStarted, now_utc: float) -> None:
         task = lifecycle.tasks.get(report.key.task_id)
-        if task is not None and task.key is not None and report.copies is not None:
+        if task is not None and task.key is not None and report.snapshots is not None:
             report = replace(report, key=task.key)
         started(lifecycle, report, now_utc)
 
@@ -1752,7 +1766,9 @@ def passes_on_only_its_own_copies(patch: Patch) -> None:
     state_for_retry = checkpoints_module.state_for_retry
 
     def if_it_has_copies(row: msg.TaskRow) -> ResumeState | None:
-        return state_for_retry(row) if any(attempt.copies for attempt in decode_record(row.record).attempts) else None
+        return (
+            state_for_retry(row) if any(attempt.snapshots for attempt in decode_record(row.record).attempts) else None
+        )
 
     patch.set(checkpoints_module, "state_for_retry", if_it_has_copies)
 
@@ -1802,7 +1818,7 @@ def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
     on_cancel = Worker.on_cancel
 
     def as_if_by_a_user(worker: Worker, sender: int, message: msg.Cancel, now: float) -> None:
-        on_cancel(worker, sender, replace(message, is_given_up=False), now)
+        on_cancel(worker, sender, replace(message, is_abandoned=False), now)
 
     patch.set(Worker, "on_cancel", as_if_by_a_user)
 
@@ -1810,7 +1826,7 @@ def takes_a_given_up_attempt_for_a_failure(patch: Patch) -> None:
 @mutant
 def gives_killed_tasks_back_for_ever(patch: Patch) -> None:
     """A task that exhausted the memory of the largest machine by itself is requeued."""
-    patch.set(MemoryNeeds, "_why_it_fails", lambda *_, was_alone: "")
+    patch.set(MemoryEstimator, "_no_retry_reason", lambda *_, was_alone: "")
 
 
 @mutant
@@ -1828,8 +1844,8 @@ def frees_the_slot_at_the_start(patch: Patch) -> None:
 @mutant
 def has_no_bound_on_deliveries(patch: Patch) -> None:
     """Tasks start however many deliveries are pending on their worker."""
-    patch.set(KnownWorker, "is_at_delivery_bound", lambda *_: False)
-    patch.set(Worker, "_give_back_beyond_bound", lambda *_: None)
+    patch.set(KnownWorker, "is_at_delivery_limit", lambda *_: False)
+    patch.set(Worker, "_requeue_over_delivery_limit", lambda *_: None)
 
 
 @mutant
@@ -1862,14 +1878,14 @@ def ignores_the_work_in_a_snapshot(patch: Patch) -> None:
 @mutant
 def counts_the_duplicate_against_the_limit(patch: Patch) -> None:
     """An orphan is stopped because its own duplicate exhausts its limit."""
-    refusal = Adoption._refusal
+    refusal = Adoption._rejection_reason
 
     def strict(adoption: Adoption, task: Task, orphan: Attempt, now: float) -> str:
         scheduling_class = adoption._lifecycle.queue.class_of(task.spec)
-        is_full = adoption._registry.policy.has_lost_its_place(scheduling_class, orphan.dispatched_utc)
+        is_full = adoption._registry.policy.would_exceed_limit_if_reopened(scheduling_class, orphan.dispatched_utc)
         return "its limit is full" if is_full else refusal(adoption, task, orphan, now)
 
-    patch.set(Adoption, "_refusal", strict)
+    patch.set(Adoption, "_rejection_reason", strict)
 
 
 @mutant
@@ -1884,8 +1900,8 @@ def stops_the_loser_before_the_commit(patch: Patch) -> None:
     send = Outbox.send
 
     def hasty(outbox: Outbox, node_id: int, message: msg.Message) -> None:
-        if type(message) is msg.Cancel and message.is_given_up:
-            outbox.at_once(fx.Send(node_id, message))
+        if type(message) is msg.Cancel and message.is_abandoned:
+            outbox.emit_now(fx.Send(node_id, message))
         else:
             send(outbox, node_id, message)
 

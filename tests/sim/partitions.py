@@ -180,9 +180,9 @@ class Partitions:
         if len(attempts) != len(record_of(row.record).attempts):
             return  # A merge has added attempts, so the row on disk does not show what the leader compared.
         last = attempts[-1]
-        if key_of(before, last) != key and last.is_presumed_lost and last.copies:
+        if key_of(before, last) != key and last.is_presumed_lost and last.snapshots:
             work_s = self._work_s(live[key])
-            snapshot_s = self._world.copies.work_s(last.copies[-1])
+            snapshot_s = self._world.copies.work_s(last.snapshots[-1])
             if snapshot_s > work_s + WORK_TOLERANCE_S:
                 raise Violation(
                     "52", f"{host.name} prefers {work_s:.1f} s of {key} to a snapshot of {snapshot_s:.1f} s"

@@ -150,8 +150,8 @@ class Peers:
         if end.target is not None and self.host.is_scheduler:
             end.target.wait_s = REDIAL_OFTEN_S / 2  # The failure doubles it.
         is_newer = refusal.protocol > self.host.protocol
-        event = ev.VersionRefused(
-            other.node_id, refusal.name, other.is_scheduler, is_newer, refusal.leads, refusal.may_lead
+        event = ev.VersionRejected(
+            other.node_id, refusal.name, other.is_scheduler, is_newer, refusal.is_leader, refusal.may_lead
         )
         self.world.checker.on_version_refused(self.host, event)
         self.host.tell(event)

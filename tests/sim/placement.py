@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_thousandths
+from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, to_milli_units
 from taskd.protocol.messages import Offer
 from taskd.scheduler.leader.stalls import stalled_tasks
 from tests.sim.sweeps import new_array
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tests.sim.host import Host
     from tests.sim.world import World
 
-MEMORY = to_thousandths(MEMORY_BYTES)  # Of each worker.
+MEMORY = to_milli_units(MEMORY_BYTES)  # Of each worker.
 GPUS = ("0", "1")  # Of each worker, in worlds with large tasks.
 GPU_AMOUNTS = (0, 0.3, 0.5, 0.6, 0.6, 1)
 SMALL_TASK_S = 1.5  # At most.
@@ -74,7 +74,7 @@ class Placement:
         """Add GPUs to a worker's offer, if this world has GPUs."""
         if not self._has_gpus:
             return offer
-        return replace(offer, capacity=offer.capacity | {"gpus": to_thousandths(len(GPUS))}, devices={"gpus": GPUS})
+        return replace(offer, capacity=offer.capacity | {"gpus": to_milli_units(len(GPUS))}, devices={"gpus": GPUS})
 
     def _notify(self, count: int) -> list[bytes]:
         return self.submit(TaskSpec(NOTIFY, owner="ann", queue=NOTIFY), [Plan((SMALL_TASK_S,))] * count)
@@ -93,8 +93,8 @@ class Placement:
         earlier = self.world.clients.ids[-5:]
         parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
         if len(self.world.clients.ids) % 11 == 7:
-            return replace(spec, resources={"cpus": to_thousandths(1)}, exclusive=True, parent=parent)
-        amounts = {"memory": memory, "gpus": to_thousandths(self._gpu_random.choice(GPU_AMOUNTS))}
+            return replace(spec, resources={"cpus": to_milli_units(1)}, exclusive=True, parent=parent)
+        amounts = {"memory": memory, "gpus": to_milli_units(self._gpu_random.choice(GPU_AMOUNTS))}
         return replace(spec, resources={name: amount for name, amount in amounts.items() if amount}, parent=parent)
 
     def check_no_stall(self, *, are_workers_well: bool) -> None:
@@ -177,7 +177,7 @@ class Placement:
         world.count_fault("broken_worker")
         spec = TaskSpec("command", submitted_s=world.utc_s, retries=retries, backoff=Backoff(initial_s=0.05))
         array = new_array(world, spec, ArraySpec(((1, ENTRIES),)))
-        entries = [entry_id(array.id, number) for number in range(1, ENTRIES + 1)]
+        entries = [array_task_id(array.id, number) for number in range(1, ENTRIES + 1)]
         world.plans.update(dict.fromkeys(entries, Plan((self.random.choice((0.005, 0.5)),))))
         world.clients.submit_as([array])
         if not self.run_until(lambda: array.id in world.checker.told, SWEEP_S):

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import (
-    RETURNS_KEPT,
+    REJECTIONS_KEPT,
     Attempt,
     Outcome,
     Record,
@@ -71,7 +71,7 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         is_deferred = (older.state, newer.state) == (_S.QUEUED, _S.DEFERRED)  # by the other leader
         return "" if is_same or is_deferred else f"state {newer.state} instead of {older.state}"
     new, old = record_of(newer.record), record_of(older.record)
-    if old.cancel_wanted and not new.cancel_wanted:
+    if old.cancel_requested and not new.cancel_requested:
         return "the wish to cancel"
     if old.runs_alone and not new.runs_alone:
         return "that it runs alone"
@@ -108,7 +108,7 @@ def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
         later.outcome is Outcome.RETURNED and later.worker == attempt.worker and later.number > attempt.number
         for later in newer.attempts
     )
-    return is_replaced and len(newer.attempts) >= RETURNS_KEPT and attempt.outcome in (None, Outcome.RETURNED)
+    return is_replaced and len(newer.attempts) >= REJECTIONS_KEPT and attempt.outcome in (None, Outcome.RETURNED)
 
 
 def incoherence(row: TaskRow) -> str:

@@ -97,7 +97,7 @@ class SimulatedSchedules:
             return  # The cluster is full.
         if chance < 0.1 or (schedule.overlap == "skip" and last is not None and not is_final(last)):
             self._dealt[mark, run.at_utc] = None
-            host.tell(ev.RunLeftOut(run, "skipped", "the last run has not ended"))
+            host.tell(ev.RunNotStarted(run, "skipped", "the last run has not ended"))
             return
         task_id = self.task_id(run.name, run.at_utc)
         self._runs[task_id] = mark, run.at_utc

@@ -12,8 +12,8 @@ from typing import Any, Literal
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import ArraySpec, Backoff, Condition, FilesSpec, TaskSpec, TaskState, encode, to_thousandths
+from taskd.core.tasks.arrays import array_task_id
+from taskd.core.tasks.spec import ArraySpec, Backoff, Condition, FilesSpec, TaskSpec, TaskState, encode, to_milli_units
 from taskd.protocol import messages as msg
 from tests.sim.host import Host
 from tests.sim.rows import record_of
@@ -104,7 +104,7 @@ def new_tasks(
     spec = TaskSpec(
         type, priority=priority, submitted_s=world.utc_s, argv=("true",), retries=retries,
         backoff=Backoff(initial_s=0.2, max_s=2.0), on_lost=on_lost, retry_of=retry_of,
-        after=tuple(map(Condition, after)), resources={"cpus": to_thousandths(cpus)} if cpus else {},
+        after=tuple(map(Condition, after)), resources={"cpus": to_milli_units(cpus)} if cpus else {},
         timeout_s=timeout_s, grace_s=0.2, origin=origin,
         files=FilesSpec(fetch=("ckpt",), resume=True) if resumes else None,
     )  # fmt: skip
@@ -120,7 +120,7 @@ def submit_array(world: World, hosts: Sequence[Host], plans: Sequence[Plan], max
     """Submit an array with entries from 1 on; returns its id and theirs, when it is on the disks of all hosts."""
     spec = TaskSpec("command", submitted_s=world.utc_s)
     new = new_array(world, spec, ArraySpec(((1, len(plans)),), max_concurrent))
-    entries = [entry_id(new.id, number) for number in range(1, len(plans) + 1)]
+    entries = [array_task_id(new.id, number) for number in range(1, len(plans) + 1)]
     world.plans.update(zip(entries, plans, strict=True))
     world.clients.submit_as([new], hosts[0])
     until(world, lambda: all(new.id in host.database.rows for host in hosts), "the array is accepted")

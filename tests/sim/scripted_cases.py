@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.privilege_guards import SUBMITTERS_LABEL
 from taskd.core.tasks.spec import (
-    RETURNS_KEPT,
+    REJECTIONS_KEPT,
     ArraySpec,
     Condition,
     Outcome,
@@ -27,10 +28,9 @@ from taskd.core.tasks.spec import (
     TaskState,
     encode,
 )
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import IDLE_S_MAX
-from taskd.protocol.session import Standing
+from taskd.protocol.session import LeadershipStatus
 from taskd.scheduler.leader.start_backoff import PAUSE_S_MAX
 from taskd.worker.state.idle_time import IDLE_CHECK_S
 from tests.sim.clocks import YEAR_S
@@ -173,7 +173,7 @@ def counts_returns_as_failures(world: World) -> None:
 def keeps_all_returns(world: World) -> None:
     """A task is returned more often than its record can show."""
     plan = Plan(obstacles=("machine_error",))
-    plan.obstacles *= RETURNS_KEPT + 5
+    plan.obstacles *= REJECTIONS_KEPT + 5
     _run_with_obstacle(world, plan, TaskState.SUCCEEDED, wait_s=len(plan.obstacles) * (PAUSE_S_MAX + 1))
 
 
@@ -1308,7 +1308,7 @@ def lets_the_older_version_go_first(world: World) -> None:
 def believes_a_worker_that_it_leads(world: World) -> None:
     """The leader dies while a worker of a newer version answers that it leads."""
     s1, s2, liar, _ = _old_cluster(world)
-    liar.standing = lambda: Standing(leads=True, may_lead=True)  # type: ignore[method-assign]
+    liar.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)  # type: ignore[method-assign]
     _upgrade(world, liar)
     wait(world, 2.0)
     s1.kill()
@@ -1457,7 +1457,7 @@ def _retry_beside(world: World, other_s: float, *, max_concurrent: int = 0) -> t
     wait_for_state(world, s1, [first], TaskState.SUCCEEDED)
     spec = TaskSpec("command", submitted_s=world.utc_s, retry_of=array)
     retry = new_array(world, spec, ArraySpec(((1, 1),), max_concurrent, sweep=array))
-    world.plans[entry_id(retry.id, 1)] = Plan()
+    world.plans[array_task_id(retry.id, 1)] = Plan()
     world.clients.submit_as([retry], s1)
     wait_for_state(world, s1, [retry.id], TaskState.SUCCEEDED)
     return s1, retry.id

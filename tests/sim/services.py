@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
-from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
 from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
@@ -68,7 +68,7 @@ class Services:
     def _workers(self) -> list[Host]:
         return [host for host in self._world.members if host.is_worker]
 
-    def on_begun(self, host: Host, begin: fx.Begin) -> Outcome | None:
+    def on_begun(self, host: Host, begin: fx.LaunchRequest) -> Outcome | None:
         """Returns how the attempt ends at once, if its worker is broken for it."""
         self._check_capacity(host, begin.spec)
         if begin.spec.owner not in (AMONG_FAULTS.owner, CALL.owner):
@@ -230,7 +230,7 @@ class Services:
         world = self._world
         spec = TaskSpec("command", owner=CALL.owner, submitted_s=world.utc_s)
         array = new_array(world, spec, ArraySpec(((1, len(plans)),)))
-        ids = [entry_id(array.id, number) for number in range(1, len(plans) + 1)]
+        ids = [array_task_id(array.id, number) for number in range(1, len(plans) + 1)]
         world.plans.update(zip(ids, plans, strict=True))
         world.clients.submit_as([array])
         return ids

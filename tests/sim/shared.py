@@ -62,7 +62,7 @@ class SharedDatabase(Database):
         """Write the lost commits of this leader again, by the rule of the real store. The leader has kept them all."""
         kept = list(host.written)
         written = kept[-1] if kept else None
-        repair = plan_repair(self.last_commit(), kept, written=written, follows=host.follows)
+        repair = plan_repair(self.last_commit(), kept, last_durable=written, predecessor=host.follows)
         assert not repair.skip_to_lsn
         for commit_id in repair.resend:
             self.write(host.written[commit_id])

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec, TaskState, to_thousandths
+from taskd.core.tasks.arrays import array_task_id
+from taskd.core.tasks.spec import ArraySpec, FilesSpec, TaskSpec, TaskState, to_milli_units
 from taskd.protocol.messages import AttemptKey, TaskRow
 from tests.sim.deliveries import draw_deliveries
 from tests.sim.rows import key_of, record_of
@@ -49,7 +49,7 @@ class Shortages:
 
     def on_row(self, row: TaskRow) -> None:
         for attempt in record_of(row.record).attempts:
-            if attempt.stopped_because and key_of(row, attempt) not in self.stopped:
+            if attempt.preemption_reason and key_of(row, attempt) not in self.stopped:
                 self.stopped[key_of(row, attempt)] = row.owner
                 self._world.count_fault("gave_way")
 
@@ -87,7 +87,7 @@ class Shortages:
         anns += submit(training, [LONG] * (sum(slots) - len(anns)))
         if not world.placement.run_until(lambda: all(map(world.checker.begun_count, anns)), 3.0):
             return
-        bobs = submit(replace(training, owner="bob", resources={"cpus": to_thousandths(cpus)}), [LONG] * 2)
+        bobs = submit(replace(training, owner="bob", resources={"cpus": to_milli_units(cpus)}), [LONG] * 2)
         world.placement.run_until(lambda: False, WATCHED_S)
         owners = [owner for key, owner in self.stopped.items() if key.task_id in (*anns, *bobs)]
         if len(set(owners)) > 1:
@@ -113,7 +113,9 @@ class Shortages:
         world = self._world
         array = new_array(world, TaskSpec("command", submitted_s=world.utc_s), ArraySpec(((1, len(needs)),)))
         plans = {
-            entry_id(array.id, number): Plan((self._random.uniform(0.5, 2),), memory_bytes=int(need * MEMORY_BYTES))
+            array_task_id(array.id, number): Plan(
+                (self._random.uniform(0.5, 2),), memory_bytes=int(need * MEMORY_BYTES)
+            )
             for number, need in enumerate(needs, 1)
         }
         world.plans.update(plans)

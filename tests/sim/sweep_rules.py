@@ -9,7 +9,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
-from taskd.core.tasks.arrays import array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import (
+    array_index_of,
+    array_task_id,
+    array_task_id_prefix,
+    indexes_from,
+    is_array,
+    is_array_task,
+)
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskState
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.scheduler.leader import arrays as arrays_module
@@ -34,12 +41,12 @@ def array_of(row: TaskRow) -> ArraySpec:
 
 def was_cancelled(array: TaskRow) -> bool:
     """Whether some entries of an array may never come: it waited in vain, somebody cancelled it, or too many failed."""
-    return array.state == TaskState.CANCELLED or record_of(array.record).cancel_wanted
+    return array.state == TaskState.CANCELLED or record_of(array.record).cancel_requested
 
 
 def conditions_of(row: TaskRow) -> tuple[Condition, ...]:
     """What a task waits for, or has waited for. Entries have what their array has."""
-    return spec_of(row.spec).after if _NAMES_OTHERS in row.spec and not is_entry(row.id) else ()
+    return spec_of(row.spec).after if _NAMES_OTHERS in row.spec and not is_array_task(row.id) else ()
 
 
 def holds(condition: Condition, find: Find) -> bool | None:
@@ -64,8 +71,8 @@ def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
 
 def current_entries(arrays: list[TaskRow]) -> list[tuple[TaskRow, bytes]]:
     """For each number of a sweep, the newest array that has it, and the id of that entry."""
-    newest = {number: row for row in reversed(arrays) for number in numbers_from(array_of(row), 0)}
-    return [(row, entry_id(row.id, number)) for number, row in newest.items()]
+    newest = {number: row for row in reversed(arrays) for number in indexes_from(array_of(row), 0)}
+    return [(row, array_task_id(row.id, number)) for number, row in newest.items()]
 
 
 def lacks_a_part(array_id: bytes, find: Find) -> bool:
@@ -106,7 +113,7 @@ class SweepRules:
         def find(task_id: bytes) -> TaskRow | None:
             return written.get(task_id) or rows.get(task_id)
 
-        for row in (*written.values(), *commit.taken):
+        for row in (*written.values(), *commit.replicated):
             if is_array(row.id) and row.id in rows:
                 end = has_succeeded(row.id, rows.get)
                 self._earlier_ends.update((array.id, end) for array in arrays_of_sweep(row.id, rows.get))
@@ -141,7 +148,7 @@ class SweepRules:
             if early:
                 raise Violation("13", f"{host.name} lets {short(row.id)} go on before {early} allows it")
             self._released[row.id] = None
-        elif row.state == TaskState.CANCELLED and not (record.cancel_wanted or gone):
+        elif row.state == TaskState.CANCELLED and not (record.cancel_requested or gone):
             upstreams = ", ".join(short(it.id) for it in conditions)
             if not any(False in self._verdicts(it, find) for it in conditions):
                 raise Violation("13", f"{host.name} cancels {short(row.id)}, and it may still wait for {upstreams}")
@@ -165,10 +172,12 @@ class SweepRules:
         upstream = condition.id
         if find(upstream) is not None:
             return is_array(upstream) and lacks_a_part(upstream, find)
-        if is_entry(upstream):
+        if is_array_task(upstream):
             array = find_array(host.database.rows.values(), upstream)
             if array is not None:
-                return is_final(find(array.id) or array) or number_of(upstream) not in numbers_from(array_of(array), 0)
+                return is_final(find(array.id) or array) or array_index_of(upstream) not in indexes_from(
+                    array_of(array), 0
+                )
         return not self._checker.is_known_elsewhere(host, upstream)
 
     # -- Entries -----------------------------------------------------------------------------------------------------
@@ -176,7 +185,7 @@ class SweepRules:
     def _check_new_entries(self, host: Host, inserted: Iterable[TaskRow], find: Find, commit_id: CommitId) -> None:
         """New are those that this leader writes by itself: not because a worker or another leader has them, or because
         a client wants them cancelled."""
-        entries = [row for row in inserted if is_entry(row.id)]
+        entries = [row for row in inserted if is_array_task(row.id)]
         if not entries:
             return
         brought = {key.task_id for key in self._checker.minted}
@@ -187,32 +196,32 @@ class SweepRules:
                 raise Violation("14", f"{host.name} writes {short(row.id)} again")
             is_own = record_of(row.record).accepted == commit_id and row.id not in brought and row.id not in unwanted
             if is_own and not is_final(row):
-                array_counts.setdefault(array_prefix_of(row.id), []).append(row)
+                array_counts.setdefault(array_task_id_prefix(row.id), []).append(row)
         for family, new in array_counts.items():
             self._check_window(host, family, new, find)
 
     def _check_window(self, host: Host, family: bytes, new: list[TaskRow], find: Find) -> None:
-        array_id = spec_of(new[0].spec).entry.array  # type: ignore[union-attr]
+        array_id = spec_of(new[0].spec).array_task.array  # type: ignore[union-attr]
         array = find(array_id)
         if array is None:
             raise Violation("14", f"{host.name} writes {short(new[0].id)} without its array")
         before = host.database.rows.get(array_id, array)
-        if is_final(before) or record_of(before.record).cancel_wanted:
+        if is_final(before) or record_of(before.record).cancel_requested:
             raise Violation("16", f"{host.name} writes {short(new[0].id)}, and its array is cancelled or has ended")
         if array.state != TaskState.OPEN:
             raise Violation("13", f"{host.name} writes {short(new[0].id)}, and its array is {array.state}")
         spec = array_of(array)
         for row in new:
-            if not any(first <= number_of(row.id) <= last for first, last in spec.numbers):
+            if not any(first <= array_index_of(row.id) <= last for first, last in spec.index_ranges):
                 raise Violation("14", f"{host.name} writes {short(row.id)}, which its array does not have")
         most = spec.max_concurrent or arrays_module.WINDOW
         count = len(new)
         sharing = [
             row for row in arrays_of_sweep(array_id, find) if spec.max_concurrent and row.state == TaskState.OPEN
         ]
-        families = {family, *(array_prefix_of(row.id) for row in sharing)}
+        families = {family, *(array_task_id_prefix(row.id) for row in sharing)}
         for task_id in host.database.rows:
-            if is_entry(task_id) and array_prefix_of(task_id) in families:
+            if is_array_task(task_id) and array_task_id_prefix(task_id) in families:
                 entry = find(task_id)
                 count += entry is not None and not is_final(entry) and entry.state != TaskState.DEFERRED
         if count > most:
@@ -223,8 +232,8 @@ class SweepRules:
         if was_cancelled(row):
             return
         states = set()
-        for number in numbers_from(array_of(row), 0):
-            entry = find(entry_id(row.id, number))
+        for number in indexes_from(array_of(row), 0):
+            entry = find(array_task_id(row.id, number))
             if entry is None or not is_final(entry):
                 state = "has no row" if entry is None else f"is {TaskState(entry.state).name}"
                 raise Violation("14", f"{host.name} ends {short(row.id)}, and entry {number} {state}")
@@ -234,7 +243,7 @@ class SweepRules:
 
     def is_to_come(self, host: Host, task_id: bytes) -> bool:
         """Whether a task is an entry of an array that is open here."""
-        array = find_array(host.database.rows.values(), task_id) if is_entry(task_id) else None
+        array = find_array(host.database.rows.values(), task_id) if is_array_task(task_id) else None
         return array is not None and array.state == TaskState.OPEN
 
     # -- Purges ------------------------------------------------------------------------------------------------------
@@ -244,18 +253,20 @@ class SweepRules:
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
 
         def families(arrays: Iterable[bytes]) -> set[bytes]:
-            return {array_prefix_of(row.id) for array in arrays for row in arrays_of_sweep(array, rows.get)}
+            return {array_task_id_prefix(row.id) for array in arrays for row in arrays_of_sweep(array, rows.get)}
 
         def is_linked(row: TaskRow) -> bool:
             """False for a retry that has lost against that of another leader. It keeps no older array."""
             return row in arrays_of_sweep(arrays_of_sweep(row.id, rows.get)[-1].id, rows.get)
 
         kept = [row for row in rows.values() if is_array(row.id) and (row.id in needed or not is_final(row))]
-        kept_families = families(row.id for row in kept if is_linked(row)) | {array_prefix_of(row.id) for row in kept}
+        kept_families = families(row.id for row in kept if is_linked(row)) | {
+            array_task_id_prefix(row.id) for row in kept
+        }
         for task_id in purged:
             if task_id in self._checker.purged:
                 continue  # It follows another leader.
-            if (is_entry(task_id) or is_array(task_id)) and array_prefix_of(task_id) in kept_families:
+            if (is_array_task(task_id) or is_array(task_id)) and array_task_id_prefix(task_id) in kept_families:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, and its sweep is unfinished or needed")
             if task_id in needed:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, and an unfinished task names it")
@@ -263,5 +274,5 @@ class SweepRules:
 
 def find_array(rows: Iterable[TaskRow], entry: bytes) -> TaskRow | None:
     """The array of an entry."""
-    family = array_prefix_of(entry)
-    return next((row for row in rows if is_array(row.id) and array_prefix_of(row.id) == family), None)
+    family = array_task_id_prefix(entry)
+    return next((row for row in rows if is_array(row.id) and array_task_id_prefix(row.id) == family), None)

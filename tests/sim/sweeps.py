@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import (
+    array_id,
+    array_index_of,
+    array_task_id,
+    array_task_id_prefix,
+    indexes_from,
+    is_array,
+    is_array_task,
+)
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_entries, has_succeeded
 
@@ -42,14 +50,14 @@ def submit_linked(world: World, patience_s: float) -> None:
             # A retry that waited for its own sweep would wait for ever. The API gives it the first array's conditions.
             spec = replace(spec, deadline_utc=0.0, retry_of=retried, after=() if retried else spec.after)
             new = new_array(world, spec, array)
-            numbers = list(numbers_from(array, 0))
+            numbers = list(indexes_from(array, 0))
             scale = 4 / (4 + len(numbers))  # A long array of long tasks would only take time.
             for number in numbers:
-                world.plans[entry_id(new.id, number)] = clients.draw_plan(scale)
-            metadata += [new.id, *(entry_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
+                world.plans[array_task_id(new.id, number)] = clients.draw_plan(scale)
+            metadata += [new.id, *(array_task_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
         tasks.append(new)
     clients.submit_as(tasks, patience_s=patience_s)
-    clients.ids += [task_id for task_id in metadata if is_entry(task_id)]
+    clients.ids += [task_id for task_id in metadata if is_array_task(task_id)]
 
 
 def new_array(world: World, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
@@ -67,12 +75,12 @@ def _draw_retry(world: World) -> tuple[bytes, ArraySpec] | None:
     if not newest:
         return None
     arrays = arrays_of_sweep(random.choice(newest).id, rows.get)
-    ends = {number_of(entry): has_succeeded(entry, rows.get) for _, entry in current_entries(arrays)}
+    ends = {array_index_of(entry): has_succeeded(entry, rows.get) for _, entry in current_entries(arrays)}
     numbers = [
         number for number, end in sorted(ends.items()) if random.random() < {None: 0, True: 0.2, False: 0.9}[end]
     ]
     old = array_of(arrays[0])
-    retry = replace(old, numbers=tuple((number, number) for number in numbers), sweep=old.sweep or arrays[0].id)
+    retry = replace(old, index_ranges=tuple((number, number) for number in numbers), sweep=old.sweep or arrays[0].id)
     return (arrays[0].id, retry) if numbers else None
 
 
@@ -97,9 +105,11 @@ def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...
     """On earlier tasks of the list, on older ones that were accepted, and now and then on one that nobody knows."""
     random = world.engine.random
     accepted = world.checker.accepted
-    array_counts = {array_prefix_of(task_id) for task_id in accepted if is_array(task_id)}
+    array_counts = {array_task_id_prefix(task_id) for task_id in accepted if is_array(task_id)}
     older = [
-        it for it in world.clients.ids[-20:] if it in accepted or (is_entry(it) and array_prefix_of(it) in array_counts)
+        it
+        for it in world.clients.ids[-20:]
+        if it in accepted or (is_array_task(it) and array_task_id_prefix(it) in array_counts)
     ]
     conditions: dict[bytes, Condition] = {}
     for _ in range(random.choice((0, 1, 1, 2, 3))):

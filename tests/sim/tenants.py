@@ -15,7 +15,7 @@ from taskd.core import effects as fx
 from taskd.core.tasks.queue_settings import QueueSettings
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.protocol.messages import AttemptKey, CommitId, TaskRow, Term
-from taskd.scheduler.leader.policy import NORMAL
+from taskd.scheduler.leader.policy import DEFAULT_QUEUE_SETTINGS
 from tests.sim.rows import key_of, record_of, spec_of, token_of
 from tests.sim.services import SHOP
 from tests.sim.trace_format import short
@@ -151,7 +151,9 @@ class Tenants:
 
 def _settings(host: Host, queue: str) -> QueueSettings:
     row = host.database.metadata.get(("queue", "", queue))
-    return msgspec.json.decode(row.value, type=QueueSettings) if row is not None and row.value else NORMAL
+    return (
+        msgspec.json.decode(row.value, type=QueueSettings) if row is not None and row.value else DEFAULT_QUEUE_SETTINGS
+    )
 
 
 def _is_begun_by(row: TaskRow, commit_id: CommitId) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, is_array, is_array_task
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.protocol import messages as msg
 
@@ -15,8 +15,12 @@ IDS_SHOWN_MAX = 6
 def short(task_id: bytes) -> str:
     """A task in four characters; an array as "ab12.*", its entries as "ab12.17"."""
     if is_array(task_id):
-        return f"{array_prefix_of(task_id).hex()[-4:]}.*"
-    return f"{array_prefix_of(task_id).hex()[-4:]}.{number_of(task_id)}" if is_entry(task_id) else task_id.hex()[-4:]
+        return f"{array_task_id_prefix(task_id).hex()[-4:]}.*"
+    return (
+        f"{array_task_id_prefix(task_id).hex()[-4:]}.{array_index_of(task_id)}"
+        if is_array_task(task_id)
+        else task_id.hex()[-4:]
+    )
 
 
 def brief(thing: Any) -> str:
@@ -29,7 +33,7 @@ def brief(thing: Any) -> str:
         case msg.AttemptKey(task_id, number, term, lsn):
             return f"{brief(task_id)}#{number}@{brief(term)}:{lsn}"
         case msg.TaskRow():
-            return f"{brief(thing.id)}={TaskState(thing.state).word}@{brief(thing.commit_id)}"
+            return f"{brief(thing.id)}={TaskState(thing.state).display_name}@{brief(thing.commit_id)}"
         case msg.MetadataRow(kind, _, name) if thing.is_removal:
             return f"{kind} {name} removed"
         case msg.MetadataRow("node", _, name):
@@ -37,7 +41,7 @@ def brief(thing: Any) -> str:
         case msg.NodeInfo(node_id, name, _, _, boot, _):
             return f"{name}.{boot % 0x1000:03x}" if name else str(node_id)
         case msg.AttemptEnded(key, outcome, _, _, _):
-            return f"{brief(key)} {Outcome(outcome).word}"
+            return f"{brief(key)} {Outcome(outcome).display_name}"
         case msg.AttemptStarted(key, _):
             return brief(key)
         case msg.Assignment(key, _):

@@ -32,7 +32,7 @@ class WireEnd(End):
         host, theirs = self.peers.host, self.other.peers.host.info
         self._session = PeerSession(
             host.info, "sim", theirs.node_id, theirs.roles, now=host.monotonic(), utc=host.utc,
-            heartbeat_s=HEARTBEAT_S, timeout_s=SILENCE_S, standing=host.standing, protocol=host.protocol,
+            heartbeat_s=HEARTBEAT_S, timeout_s=SILENCE_S, leadership_status=host.standing, protocol=host.protocol,
         )  # fmt: skip
         self._send_own()
 
@@ -101,7 +101,7 @@ class WireEnd(End):
             self.close(reason)
 
     def _send_own(self) -> None:
-        frames = self._session.to_send()
+        frames = self._session.take_outgoing()
         if frames:
             self.pipe.write(b"".join(frames))
         self._set_timer()

@@ -61,9 +61,9 @@ class Plan(Struct):
 class Process:
     """One attempt: of a worker, although another one may have the same supervisor by then."""
 
-    def __init__(self, begin: fx.Begin, host: Host, outcome: Outcome) -> None:
+    def __init__(self, begin: fx.LaunchRequest, host: Host, outcome: Outcome) -> None:
         self.begin = begin
-        self.copy: msg.CheckpointCopy | None = None  # its newest
+        self.copy: msg.DirectorySnapshot | None = None  # its newest
         self.is_delivering = False
         self.memory_bytes = 0
         self.node_id = host.node_id
@@ -91,7 +91,7 @@ class Supervisor:
         self.running: dict[msg.AttemptKey, Process] = {}
         self.ended: dict[msg.AttemptKey, tuple[Process, msg.AttemptEnded]] = {}
         self.started_late: set[msg.AttemptKey] = set()
-        self._hanging: dict[msg.AttemptKey, tuple[fx.Begin, Obstacle]] = {}
+        self._hanging: dict[msg.AttemptKey, tuple[fx.LaunchRequest, Obstacle]] = {}
         self._obstacles_met: Counter[bytes] = Counter()  # by task id
         self._world = world
         self._host = host
@@ -136,7 +136,7 @@ class Supervisor:
 
     # -- Attempts ----------------------------------------------------------------------------------------------------
 
-    def start(self, begin: fx.Begin) -> None:
+    def start(self, begin: fx.LaunchRequest) -> None:
         """Start one attempt, unless it meets an obstacle."""
         key = begin.key
         holder = self._world.plan_of(key.task_id).inputs_on
@@ -169,7 +169,7 @@ class Supervisor:
             report = encode(Report(error=ErrorInfo(error_type)))
             self._progressed([], [msg.AttemptEnded(key, outcome, 0.0, self._host.utc(), report)])
 
-    def _run(self, begin: fx.Begin) -> None:
+    def _run(self, begin: fx.LaunchRequest) -> None:
         world, key = self._world, begin.key
         world.checker.on_begun(self._host, begin)
         number = world.checker.begun_count(key.task_id) - 1
@@ -239,7 +239,7 @@ class Supervisor:
             status = self._world.copies.take(process, self._host.utc(), is_final=False)
             assert status.newest is not None
             process.copy = status.newest
-            self._progressed([msg.AttemptStarted(key, process.started_utc, copies=status)], [])
+            self._progressed([msg.AttemptStarted(key, process.started_utc, snapshots=status)], [])
             self._world.engine.after(COPY_S * process.copy.number, self._take_copy, key)
 
     def _progressed(self, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
@@ -259,7 +259,7 @@ class Supervisor:
         )
         if process.copy is not None and not ended.report:
             last = self._world.copies.take(process, self._host.utc(), is_final=True)
-            ended = replace(ended, report=encode(Report(copies=last)))
+            ended = replace(ended, report=encode(Report(snapshots=last)))
         if outcome is Outcome.UNAVAILABLE:
             ended = replace(ended, report=encode(Report(is_unavailable=True)))
         if process.memory_bytes:

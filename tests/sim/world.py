@@ -8,8 +8,8 @@ from typing import Any
 
 from taskd.core import effects as fx
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import to_thousandths
-from taskd.core.tasks.worker_refusals import guards
+from taskd.core.tasks.privilege_guards import privilege_guard_labels
+from taskd.core.tasks.spec import to_milli_units
 from taskd.protocol import messages as msg
 from taskd.scheduler.leader import arrays as arrays_module
 from tests.sim.absences import Absences
@@ -91,9 +91,9 @@ class World:
 
     def add(self, node_id: int, *roles: msg.Role, settings: SchedulerSettings | None = None, slots: int = 2) -> Host:
         """A machine, not started yet."""
-        labels = guards(holds_scheduler_key="scheduler" in roles, is_root=False)
+        labels = privilege_guard_labels(holds_scheduler_key="scheduler" in roles, is_root=False)
         offer = msg.Offer(
-            slots, {"cpus": to_thousandths(slots), "memory": MEMORY}, labels, ("command", "http", "notify")
+            slots, {"cpus": to_milli_units(slots), "memory": MEMORY}, labels, ("command", "http", "notify")
         )
         offer = self.services.with_services(self.placement.with_gpus(offer))
         host = Host(self, len(self.hosts), node_id, roles, settings or SchedulerSettings(), offer)

@@ -11,7 +11,7 @@ import pytest
 
 from taskd.errors import Overloaded, StoreError
 from taskd.store.sqlite import wire
-from taskd.store.sqlite.channel import SENT_MAX, WAITING_MAX, Channel
+from taskd.store.sqlite.channel import IN_FLIGHT_MAX, WAITING_MAX, Channel
 
 
 @pytest.fixture
@@ -24,9 +24,9 @@ def ends() -> Iterator[tuple[Channel, socket.socket]]:
         yield channel, theirs
 
 
-async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.Answer]]:
+async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.StoreResponse]]:
     """Requests on their way."""
-    waiting = [asyncio.ensure_future(channel.ask(wire.Count(b""))) for _ in range(times)]
+    waiting = [asyncio.ensure_future(channel.request(wire.Count(b""))) for _ in range(times)]
     await asyncio.sleep(0)
     return waiting
 
@@ -44,7 +44,7 @@ async def test_answers_reach_their_requests_however_they_are_split(ends):
 async def test_an_unencodable_request_does_not_shift_later_answers(ends):
     channel, theirs = ends
     with pytest.raises(StoreError, match="cannot encode"):
-        await channel.ask(wire.ScanIds("\ud800", b"", 1))
+        await channel.request(wire.ScanIds("\ud800", b"", 1))
     (waiting,) = await asked(channel)
     theirs.send(wire.frame(wire.Counts({}, b"")))
     assert await waiting == wire.Counts({}, b"")
@@ -58,19 +58,19 @@ async def test_a_closed_channel_fails_waiting_and_later_requests(ends):
         assert isinstance(outcome, StoreError)
         assert outcome.message == "it is gone"
     with pytest.raises(StoreError, match="it is gone"):
-        await channel.ask(wire.Count(b""))
+        await channel.request(wire.Count(b""))
 
 
 async def test_a_closed_channel_is_noticed_while_sending(ends):
     channel, theirs = ends
     theirs.close()
     with pytest.raises(StoreError, match="it is gone"):
-        await channel.ask(wire.Count(b""))
+        await channel.request(wire.Count(b""))
 
 
 async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
     channel, theirs = ends
-    waiting = asyncio.ensure_future(channel.ask(wire.Write(None, [bytes(10 << 20)], [])))
+    waiting = asyncio.ensure_future(channel.request(wire.Write(None, [bytes(10 << 20)], [])))
     await asyncio.to_thread(theirs.recv, 1000)
     theirs.close()
     with pytest.raises(StoreError, match="it is gone"):
@@ -81,7 +81,7 @@ async def test_too_many_waiting_requests_are_refused(ends):
     channel, _ = ends
     waiting = await asked(channel, WAITING_MAX)
     with pytest.raises(Overloaded):
-        await channel.ask(wire.Count(b""))
+        await channel.request(wire.Count(b""))
     channel.close()
     outcomes = await asyncio.gather(*waiting, return_exceptions=True)
     assert all(isinstance(outcome, StoreError) for outcome in outcomes)
@@ -124,9 +124,9 @@ async def test_requests_whose_callers_have_left_are_not_sent_and_take_no_place(e
             assert left.cancel()
         await asyncio.sleep(0)
     (waiting,) = await asked(channel)
-    theirs.sendall(wire.frame(wire.Counts({}, b"")) * SENT_MAX)
+    theirs.sendall(wire.frame(wire.Counts({}, b"")) * IN_FLIGHT_MAX)
     request = wire.frame(wire.Count(b""))
-    received = await asyncio.to_thread(theirs.recv, len(request) * (SENT_MAX + 1), socket.MSG_WAITALL)
-    assert received == request * (SENT_MAX + 1)
+    received = await asyncio.to_thread(theirs.recv, len(request) * (IN_FLIGHT_MAX + 1), socket.MSG_WAITALL)
+    assert received == request * (IN_FLIGHT_MAX + 1)
     theirs.sendall(wire.frame(wire.Counts({1: 1}, b"")))
     assert await waiting == wire.Counts({1: 1}, b"")

@@ -48,7 +48,7 @@ def the_commit(number: int) -> Commit:
     return commit(
         [task_row(first + offset, record=bytes(400), **at) for offset in range(1 + number % 7)],
         [task_row(first - 10, TaskState.SUCCEEDED, **at)] if number > 1 else [],
-        taken=[task_row(number % 3, TaskState.RUNNING, name=str(number), **at)],
+        replicated=[task_row(number % 3, TaskState.RUNNING, name=str(number), **at)],
         purged=[task_id(first - 20)],
         purges=[Purge(task_id(first - 31), task_id(first - 22), (), (commit_id(1, 5, 1, number - 3),))]
         if number > 4
@@ -62,7 +62,7 @@ def rows_after(number: int) -> list[TaskRow]:
     """What is there after so many commits, worked out without a database."""
     rows: dict[bytes, TaskRow] = {}
     for done in map(the_commit, range(1, number + 1)):
-        for row in (*done.inserted, *done.updated, *done.taken):
+        for row in (*done.inserted, *done.updated, *done.replicated):
             rows[row.id] = row
         for id in done.purged:
             rows.pop(id, None)

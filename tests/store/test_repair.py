@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskd.protocol.messages import CommitId, Term
-from taskd.store.postgres.repair import Repair, plan_repair
+from taskd.store.postgres.repair import RepairPlan, plan_repair
 
 EARLIER = Term(1, 1, 1)
 OURS = Term(2, 2, 1)
@@ -21,26 +21,26 @@ def ours(*lsns: int) -> tuple[CommitId, ...]:
 @pytest.mark.parametrize(
     ("stored", "kept", "repair"),
     [
-        pytest.param(CommitId(OURS, 3), ours(2, 3), Repair(), id="nothing is lost"),
-        pytest.param(CommitId(LATER, 1), ours(2, 3), Repair(deposed_by=LATER), id="another scheduler leads"),
-        pytest.param(CommitId(OURS, 1), ours(2, 3), Repair(resend=ours(2, 3)), id="our last commits"),
-        pytest.param(FOLLOWS, ours(1, 2, 3), Repair(resend=ours(1, 2, 3)), id="our whole term"),
+        pytest.param(CommitId(OURS, 3), ours(2, 3), RepairPlan(), id="nothing is lost"),
+        pytest.param(CommitId(LATER, 1), ours(2, 3), RepairPlan(deposed_by=LATER), id="another scheduler leads"),
+        pytest.param(CommitId(OURS, 1), ours(2, 3), RepairPlan(resend=ours(2, 3)), id="our last commits"),
+        pytest.param(FOLLOWS, ours(1, 2, 3), RepairPlan(resend=ours(1, 2, 3)), id="our whole term"),
         pytest.param(
             CommitId(OURS, 1),
             ours(3),
-            Repair(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
+            RepairPlan(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
             id="more than we kept",
         ),
         pytest.param(
-            CommitId(EARLIER, 8), ours(1, 2, 3), Repair(resend=ours(1, 2, 3), vacant_term=VACANT), id="earlier term"
+            CommitId(EARLIER, 8), ours(1, 2, 3), RepairPlan(resend=ours(1, 2, 3), vacant_term=VACANT), id="earlier term"
         ),
         pytest.param(
             CommitId(OURS, 1),
             ours(3, 4),
-            Repair(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
+            RepairPlan(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
             id="commit in progress",
         ),
     ],
 )
-def test_the_repair_depends_on_what_is_lost(stored: CommitId, kept: tuple[CommitId, ...], repair: Repair) -> None:
-    assert plan_repair(stored, kept, written=CommitId(OURS, 3), follows=FOLLOWS) == repair
+def test_the_repair_depends_on_what_is_lost(stored: CommitId, kept: tuple[CommitId, ...], repair: RepairPlan) -> None:
+    assert plan_repair(stored, kept, last_durable=CommitId(OURS, 3), predecessor=FOLLOWS) == repair

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from taskd.core.effects import Purge
 from taskd.core.events import Loaded
-from taskd.core.tasks.backlog import Backlog, timed_id_of
+from taskd.core.tasks.backlog import Backlog, pack_timed_id
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
@@ -66,7 +66,7 @@ async def walk(
 
 
 async def lacking(store: Store, *version_vector: CommitId) -> list[int]:
-    rows, _ = await walk(lambda after: store.lacking(version_vector, after))
+    rows, _ = await walk(lambda after: store.missing_rows(version_vector, after))
     return numbers(rows)
 
 
@@ -100,9 +100,9 @@ async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store:
 async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
     store = open_store()
     assert not (await store.load()).has_unreplicated
-    await store.commit(commit(taken=[task_row(1)], has_unreplicated=True))
+    await store.commit(commit(replicated=[task_row(1)], has_unreplicated=True))
     assert (await store.load()).has_unreplicated
-    await store.commit(commit(taken=[task_row(2)]))
+    await store.commit(commit(replicated=[task_row(2)]))
     assert (await store.load()).has_unreplicated
     await store.commit(commit(version_vector=[commit_id(1, 1, 1, 9)], has_unreplicated=False))
     store.close()
@@ -142,7 +142,7 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
         await store.commit(
             commit(
                 updated=[task_row(99)],
-                taken=[task_row(1, S.SUCCEEDED, lsn=9), task_row(3)],
+                replicated=[task_row(1, S.SUCCEEDED, lsn=9), task_row(3)],
                 purged=[task_id(2)],
                 purges=[Purge(b"", b"", (), (commit_id(1, 5, GREATEST, 99),))],
                 version_vector=[commit_id(1, 5, 1, 7)],
@@ -169,15 +169,15 @@ async def test_a_failed_commit_changes_no_replication_state(store: Store):
 )
 async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: CommitId, newer: CommitId):
     assert older.rank() < newer.rank()
-    await store.commit(commit(taken=[version(1, older), version(2, newer)]))
-    await store.commit(commit(taken=[version(1, newer), version(2, older)]))
+    await store.commit(commit(replicated=[version(1, older), version(2, newer)]))
+    await store.commit(commit(replicated=[version(1, newer), version(2, older)]))
     assert await store.rows([task_id(1), task_id(2)]) == [version(1, newer), version(2, newer)]
-    await store.commit(commit(taken=[version(1, newer)]))
+    await store.commit(commit(replicated=[version(1, newer)]))
     assert await store.rows([task_id(1)]) == [version(1, newer)]
 
 
 async def test_taken_rows_are_as_good_as_our_own(store: Store):
-    await store.commit(commit(taken=[version(1, commit_id(1, 5, 1, 2)), version(2, commit_id(1, 5, 1, 3))]))
+    await store.commit(commit(replicated=[version(1, commit_id(1, 5, 1, 2)), version(2, commit_id(1, 5, 1, 3))]))
     assert numbers(await unfinished(store)) == [1]
     ours = version(1, commit_id(2, 4, 1, 1))
     await store.commit(commit(updated=[task_row(1, S.SUCCEEDED, epoch=2, node_id=4, boot=1, lsn=1)]))
@@ -187,7 +187,9 @@ async def test_taken_rows_are_as_good_as_our_own(store: Store):
 
 
 async def test_a_row_can_be_taken_and_changed_in_one_commit(store: Store):
-    await store.commit(commit([task_row(2)], [task_row(1, S.SUCCEEDED, lsn=8)], taken=[task_row(1, S.RUNNING, lsn=7)]))
+    await store.commit(
+        commit([task_row(2)], [task_row(1, S.SUCCEEDED, lsn=8)], replicated=[task_row(1, S.RUNNING, lsn=7)])
+    )
     assert [row.state for row in await store.rows([task_id(1), task_id(2)])] == [S.SUCCEEDED, S.QUEUED]
 
 
@@ -202,7 +204,7 @@ def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: St
     async def outcome(groups: Iterable[Iterable[tuple[int, CommitId]]]) -> list[TaskRow]:
         base = next(bases)
         for group in groups:
-            await store.commit(commit(taken=[version(base + number, at) for number, at in group]))
+            await store.commit(commit(replicated=[version(base + number, at) for number, at in group]))
         found = await store.rows([task_id(base + number) for number in range(4)])
         return [msgspec.structs.replace(row, id=task_id(numbers([row])[0] - base)) for row in found]
 
@@ -241,7 +243,9 @@ async def test_purged_tasks_are_gone_and_unknown_ones_do_no_harm(store: Store):
 async def test_a_purge_has_the_last_word_in_a_commit(store: Store):
     await store.commit(commit([task_row(1)]))
     await store.commit(
-        commit([task_row(2)], [task_row(1, S.SUCCEEDED)], taken=[task_row(3)], purged=[task_id(n) for n in (1, 2, 3)])
+        commit(
+            [task_row(2)], [task_row(1, S.SUCCEEDED)], replicated=[task_row(3)], purged=[task_id(n) for n in (1, 2, 3)]
+        )
     )
     assert await all_ids(store) == []
 
@@ -323,12 +327,12 @@ def test_missing_rows_are_those_that_the_version_vector_does_not_cover(store: St
 
 async def test_lacking_rows_come_in_bounded_slices_by_id(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number % 100)) for number in range(45_000)]))
-    rows, slices = await walk(lambda after: store.lacking((commit_id(1, 5, 1, 98),), after))
+    rows, slices = await walk(lambda after: store.missing_rows((commit_id(1, 5, 1, 98),), after))
     assert numbers(rows) == list(range(99, 45_000, 100))
     assert slices >= 3  # No slice looks at all of them.
-    rows, _ = await store.lacking((), b"")
+    rows, _ = await store.missing_rows((), b"")
     assert 0 < len(rows) <= 500
-    rows, going_on = await store.lacking((commit_id(1, 5, 1, 99),), b"")
+    rows, going_on = await store.missing_rows((commit_id(1, 5, 1, 99),), b"")
     assert rows == []
     assert going_on is not None
 
@@ -336,9 +340,9 @@ async def test_lacking_rows_come_in_bounded_slices_by_id(store: Store):
 async def test_large_rows_make_short_slices(store: Store):
     many = [task_row(number, record=bytes(300_000)) for number in range(20)]
     await store.commit(commit(many))
-    rows, _ = await store.lacking((), b"")
+    rows, _ = await store.missing_rows((), b"")
     assert len(rows) == 4
-    assert (await walk(lambda after: store.lacking((), after)))[0] == many
+    assert (await walk(lambda after: store.missing_rows((), after)))[0] == many
     assert await store.rows([row.id for row in many]) == many
 
 
@@ -351,7 +355,7 @@ async def test_the_backlog_comes_by_id_in_slices(store: Store):
     parts, ends = await backlog(store)
     assert ends == [task_id(2 * 9_999)]
     timed_ids = b"".join(part.ready[0].timed_ids for part in parts)
-    assert timed_ids == b"".join(timed_id_of(SUBMITTED_S, task_id(number)) for number in range(0, 25_000, 4))
+    assert timed_ids == b"".join(pack_timed_id(SUBMITTED_S, task_id(number)) for number in range(0, 25_000, 4))
     assert numbers(row for part in parts for row in part.rows) == list(range(2, 25_000, 4))
     assert await store.backlog(task_id(25_000)) == (Backlog([], [], [], b""), None)
 
@@ -372,22 +376,22 @@ async def test_the_backlog_returns_compact_entries(store: Store):
         task_row(3, spec=encode(TaskSpec("noop", resources={"cpus": 500}, params=b"deadline_s"))),
         task_row(4, S.SCHEDULED, record=due, spec=encode(TaskSpec("noop", deadline_utc=8.0))),
         task_row(5, S.RETRYING, record=due, queue="night"),
-        task_row(6, record=encode(Record([], cancel_wanted=True))),
-        task_row(7, S.RETRYING, record=encode(Record([], cancel_wanted=True))),
+        task_row(6, record=encode(Record([], cancel_requested=True))),
+        task_row(7, S.RETRYING, record=encode(Record([], cancel_requested=True))),
         task_row(8, priority=7, spec=encode(TaskSpec("noop", priority=7))),
         task_row(9, S.ASSIGNED),
     ]
     await store.commit(commit(rows))
     ((part,), _) = await backlog(store)
     assert numbers(part.rows) == [6, 7, 9]
-    one, two, three, eight = (timed_id_of(SUBMITTED_S, task_id(number)) for number in (1, 2, 3, 8))
+    one, two, three, eight = (pack_timed_id(SUBMITTED_S, task_id(number)) for number in (1, 2, 3, 8))
     assert sorted(ready.timed_ids for ready in part.ready) == [one + eight, two, three]
     timed_ids = [(delayed.state, delayed.spec, delayed.timed_ids) for delayed in part.delayed]
     assert sorted(timed_ids) == [
-        (S.SCHEDULED, rows[3].spec, timed_id_of(5.0, task_id(4))),
-        (S.RETRYING, rows[4].spec, timed_id_of(5.0, task_id(5))),
+        (S.SCHEDULED, rows[3].spec, pack_timed_id(5.0, task_id(4))),
+        (S.RETRYING, rows[4].spec, pack_timed_id(5.0, task_id(5))),
     ]
-    assert part.deadlines == timed_id_of(9.0, task_id(2)) + timed_id_of(8.0, task_id(4))
+    assert part.deadlines == pack_timed_id(9.0, task_id(2)) + pack_timed_id(8.0, task_id(4))
 
 
 async def test_rows_of_any_number_of_ids_come_once_and_in_their_order(store: Store):
@@ -437,14 +441,14 @@ async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Stor
     ]
     await store.commit(commit(rows))
     ids = [row.id for row in rows]
-    assert await store.ended_before(TODAY_S - 95, ALL_OLD, b"") == ([], None)
-    assert await store.ended_before(TODAY_S - 94, ALL_OLD, b"") == ([ids[3]], None)
-    assert await store.ended_before(TODAY_S - 60, ALL_OLD, b"") == ([ids[0], ids[3]], None)
-    assert await store.ended_before(TODAY_S, ALL_OLD, b"") == ([ids[0], ids[2], ids[3], ids[4]], None)
-    assert await store.ended_before(TODAY_S, ALL_OLD, ids[2]) == ([ids[3], ids[4]], None)
+    assert await store.finished_before(TODAY_S - 95, ALL_OLD, b"") == ([], None)
+    assert await store.finished_before(TODAY_S - 94, ALL_OLD, b"") == ([ids[3]], None)
+    assert await store.finished_before(TODAY_S - 60, ALL_OLD, b"") == ([ids[0], ids[3]], None)
+    assert await store.finished_before(TODAY_S, ALL_OLD, b"") == ([ids[0], ids[2], ids[3], ids[4]], None)
+    assert await store.finished_before(TODAY_S, ALL_OLD, ids[2]) == ([ids[3], ids[4]], None)
     for never_s in (0.0, -1e9):
-        assert await store.ended_before(never_s, ALL_OLD, b"") == ([], None)
-    assert len((await store.ended_before(float("inf"), ALL_OLD, b""))[0]) == 4
+        assert await store.finished_before(never_s, ALL_OLD, b"") == ([], None)
+    assert len((await store.finished_before(float("inf"), ALL_OLD, b""))[0]) == 4
 
 
 async def test_purging_continues_after_rows_that_must_stay(store: Store):
@@ -454,22 +458,22 @@ async def test_purging_continues_after_rows_that_must_stay(store: Store):
     rounds = []
     after: bytes | None = b""
     while after is not None:
-        found, after = await store.ended_before(TODAY_S - 400, ALL_OLD, after)
+        found, after = await store.finished_before(TODAY_S - 400, ALL_OLD, after)
         rounds.append(found)
         await store.commit(commit(purged=found[1:]))  # Others need the first.
     assert [len(found) for found in rounds] == [5000, 5000, 2000]
     kept = [found[0] for found in rounds]
     assert await all_ids(store) == [*kept, *(row.id for row in rest)]
-    assert await store.ended_before(TODAY_S - 400, ALL_OLD, b"") == (kept, None)
+    assert await store.finished_before(TODAY_S - 400, ALL_OLD, b"") == (kept, None)
 
 
 async def test_old_tasks_are_found_behind_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("taskd.store.sqlite.store.ENDED_SLICES_MAX", 1)
+    monkeypatch.setattr("taskd.store.sqlite.store.PURGEABLE_SLICES_MAX", 1)
     going_on = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
     late = task_at(50_000, TODAY_S - 900, TODAY_S - 800)
     await store.commit(commit([*going_on, late]))
-    first, after = await store.ended_before(TODAY_S - 700, ALL_OLD, b"")
+    first, after = await store.finished_before(TODAY_S - 700, ALL_OLD, b"")
     assert (first, after) == ([], going_on[19_999].id)
-    second, after = await store.ended_before(TODAY_S - 700, ALL_OLD, after)
+    second, after = await store.finished_before(TODAY_S - 700, ALL_OLD, after)
     assert (second, after) == ([], going_on[39_999].id)
-    assert await store.ended_before(TODAY_S - 700, ALL_OLD, after) == ([late.id], None)
+    assert await store.finished_before(TODAY_S - 700, ALL_OLD, after) == ([late.id], None)

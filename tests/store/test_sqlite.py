@@ -16,9 +16,9 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.arrays import array_id, array_task_id
 from taskd.core.tasks.spec import TaskState
-from taskd.errors import NoRoom, Overloaded, StoreError
+from taskd.errors import DatabaseFull, Overloaded, StoreError
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query
 from taskd.store.sqlite import process, queries, schema, wire
@@ -191,7 +191,7 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
         lambda connection, end: queries.scan(connection, Query(states=(TaskState.QUEUED,), before=end), 10),
         lambda connection, end: queries.scan_ids(connection, "0", end, 10),
         lambda connection, end: queries.scan(connection, Query(before=end, by_position=True), 10),
-        lambda connection, end: queries.ended(connection, 1e9, ALL_OLD, end, 10),
+        lambda connection, end: queries.purgeable_ids(connection, 1e9, ALL_OLD, end, 10),
     ],
     ids=["list", "failed", "unfinished", "short ids", "by position", "purge"],
 )
@@ -201,8 +201,8 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
     monkeypatch.setattr(queries, "SLICE_TASKS", 1000)
     monkeypatch.setattr(queries, "SLICE_IDS", 1000)
     array = array_id(task_id(2), bytes(16))
-    failed = [entry_id(array, number) for number in range(1, 25_001)]
-    queued = [entry_id(array, number) for number in range(25_001, 50_001)]
+    failed = [array_task_id(array, number) for number in range(1, 25_001)]
+    queued = [array_task_id(array, number) for number in range(25_001, 50_001)]
     rows = [replace(task_row(1, TaskState.FAILED, finished_s=2.0), id=id) for id in (task_id(1), *failed, task_id(3))]
     rows += [replace(task_row(1), id=id) for id in (array, task_id(0), *queued, task_id(4))]
     fill(path, *rows)
@@ -306,7 +306,7 @@ def test_a_full_disk_fails_the_commit_alone(writer: process.Writer, path: Path):
     writer.connection.pragma("max_page_count", pages)
     reserve = path.with_name("taskd.db-reserve")
     assert reserve.stat().st_blocks * 512 >= reserve.stat().st_size > 0
-    with pytest.raises(NoRoom, match="full"):
+    with pytest.raises(DatabaseFull, match="full"):
         writer.commit(write(*(task_row(number, record=bytes(50_000)) for number in range(2, 10))))
     assert not reserve.exists(), "its space was given back, and was not enough"
     assert not writer.connection.in_transaction
@@ -475,7 +475,7 @@ async def test_reads_of_the_node_do_not_wait_for_searches(path: Path):
             assert numbers(await store.rows([task_id(1)])) == [1]
             assert len((await store.backlog(b""))[0].ready) == 1
             assert await store.ids(b"") == ([task_id(1)], None)
-            assert await store.ended_before(1.0, ALL_OLD, b"") == ([], None)
+            assert await store.finished_before(1.0, ALL_OLD, b"") == ([], None)
             assert not any(asked.done() for asked in waiting)
         finally:
             os.kill(searcher, signal.SIGCONT)

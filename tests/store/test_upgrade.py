@@ -12,7 +12,7 @@ from taskd.errors import StoreError
 from taskd.store.base import Query
 from taskd.store.migrations import Migrations
 from taskd.store.sqlite import schema
-from taskd.store.sqlite.online_backup import adopt
+from taskd.store.sqlite.online_backup import prepare_restored
 from taskd.store.sqlite.store import SQLiteStore
 from tests.support.store_samples import commit, task_row
 
@@ -26,15 +26,15 @@ async def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     with contextlib.closing(SQLiteStore(path)) as store:
         await store.commit(commit([task_row(1)]))
     for step in ("CREATE TABLE later (id BLOB)", "INSERT INTO later SELECT id FROM tasks"):
-        monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.newest + 1, step)
+        monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.latest_version + 1, step)
     return path
 
 
-@pytest.mark.parametrize("upgrade", [schema.prepare, adopt], ids=["start", "restore"])
+@pytest.mark.parametrize("upgrade", [schema.prepare, prepare_restored], ids=["start", "restore"])
 async def test_each_step_runs_once_and_the_tasks_stay(path, upgrade):
     upgrade(path)
     with contextlib.closing(schema.open_reader(path)) as connection:
-        assert connection.pragma("user_version") == schema.MIGRATIONS.newest
+        assert connection.pragma("user_version") == schema.MIGRATIONS.latest_version
         assert connection.execute("SELECT count(*) FROM later").get == 1
     with contextlib.closing(SQLiteStore(path)) as store:
         assert await store.list(Query()) == [task_row(1)]
@@ -54,7 +54,7 @@ def test_steps_that_an_earlier_build_has_left_in_the_package_are_ignored(tmp_pat
         (folder / f"{number:04}.sql").write_text(f"step {number}")
     monkeypatch.syspath_prepend(tmp_path)
     migrations = Migrations("rebuilt_store", first=12, expressions={}, obsolete_advice="")
-    assert migrations.after(0, "a database") == ["step 12", "step 13"]
+    assert migrations.steps_after(0, "a database") == ["step 12", "step 13"]
     assert migrations.is_obsolete(11)
 
 
@@ -67,14 +67,14 @@ async def test_a_database_that_is_too_new_or_too_old_is_left_alone(path, version
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.pragma("user_version", version)
     before = dump(path)
-    for use in (schema.prepare, adopt):
+    for use in (schema.prepare, prepare_restored):
         with pytest.raises(StoreError, match=words):
             use(path)
     assert dump(path) == before
 
 
 async def test_a_failed_step_leaves_the_old_version(path, monkeypatch):
-    monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.newest + 1, "CREATE TABLE tasks (oops)")
+    monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.latest_version + 1, "CREATE TABLE tasks (oops)")
     before = dump(path)
     with pytest.raises(StoreError):
         schema.prepare(path)

@@ -12,24 +12,24 @@ from pathlib import Path
 import pytest
 
 from taskd.files.archive import HashingWriter, WriteArchive
-from taskd.files.copies.capture import DirectoryCapture, StoredCopy
+from taskd.files.copies.capture import DirectoryCapture, StoredSnapshot
 from taskd.files.copies.chunks import ChunkSet
-from taskd.files.copies.index import CopyIndex, DirectoryHistory, decode_index
+from taskd.files.copies.index import DirectoryHistory, SnapshotIndex, decode_index
 from taskd.files.copies.restore import restore
 from taskd.files.copies.sent_files import SentFiles
 from taskd.worker.supervisor import process_tree
-from taskd.worker.supervisor.cgroups import Group
+from taskd.worker.supervisor.cgroups import Cgroup
 
 
 class DirectoryStore:
-    """A CopyStore."""
+    """A SnapshotStore."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.sent_bytes = 0
         path.mkdir(exist_ok=True)
 
-    def check_room(self, size_bytes: int) -> None:
+    def check_space(self, size_bytes: int) -> None:
         pass
 
     def put(self, size_bytes: int, write: WriteArchive) -> str:
@@ -52,7 +52,7 @@ class DirectoryStore:
     def abort(self, error: Exception) -> None:
         pass
 
-    def keep_only(self, copy: StoredCopy) -> None:
+    def keep_only(self, copy: StoredSnapshot) -> None:
         for name in set(os.listdir(self.path)) - {copy.index_name, *copy.packs}:
             self.release(name)
 
@@ -66,7 +66,7 @@ class CopiedTop:
         self.sent = home / "sent/work"
         self.store = store
         self.read_bytes = 0
-        self.index = CopyIndex("", DirectoryHistory(), {}, {})
+        self.index = SnapshotIndex("", DirectoryHistory(), {}, {})
         self.top.mkdir(parents=True)
         self.sent.mkdir(parents=True)
 
@@ -87,9 +87,9 @@ class CopiedTop:
         self.capture = DirectoryCapture(str(self.top), self.index, self.chunks, {}, self._find_written, self._count)
         return sent
 
-    def copy(self) -> StoredCopy:
+    def copy(self) -> StoredSnapshot:
         """Copy a directory that no process is changing."""
-        self.chunks.review_packs(self.store)
+        self.chunks.discard_stale_packs(self.store)
         self.capture.read_ahead(self.store)
         self.capture.capture()
         return self.capture.store(self.store)
@@ -113,7 +113,7 @@ def new_control_group() -> Iterator[Path]:
         yield path
     finally:
         for group in (*filter(Path.is_dir, path.iterdir()), path):
-            Group(group).remove()
+            Cgroup(group).remove()
 
 
 def content_of_tree(top: Path) -> dict[str, object]:

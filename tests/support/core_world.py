@@ -27,7 +27,7 @@ from taskd.core.tasks.spec import (
     TaskState,
     decode_record,
     encode,
-    to_thousandths,
+    to_milli_units,
 )
 from taskd.node import Node
 from taskd.protocol import messages as msg
@@ -37,7 +37,8 @@ from taskd.scheduler.signing import Signer
 from taskd.util.formats.cron import next_after
 from tests.sim.disk import count_entries, notable_rows, old_ids, sort_out, states_of
 
-Work = Callable[[fx.Begin], Outcome | None]  # what a command does: ends at once with an outcome, or goes on (None)
+# What a command does: ends at once with an outcome, or goes on (None).
+Work = Callable[[fx.LaunchRequest], Outcome | None]
 
 
 def info(node_id: int, *roles: msg.Role, boot: int = 1) -> msg.NodeInfo:
@@ -45,7 +46,7 @@ def info(node_id: int, *roles: msg.Role, boot: int = 1) -> msg.NodeInfo:
 
 
 def offer(slots: int = 2, **capacity: float) -> msg.Offer:
-    amounts = {"cpus": to_thousandths(slots)} | {name: to_thousandths(amount) for name, amount in capacity.items()}
+    amounts = {"cpus": to_milli_units(slots)} | {name: to_milli_units(amount) for name, amount in capacity.items()}
     devices = {"gpus": tuple(map(str, range(ceil(capacity["gpus"]))))} if "gpus" in capacity else {}
     return msg.Offer(slots, amounts, {}, ("command", "http"), devices=devices)
 
@@ -64,7 +65,7 @@ class Host:
         self.rows: dict[bytes, TaskRow] = {}
         self.term: msg.Term | None = None
         self.journal: list[fx.WriteJournal] = []
-        self.running: dict[msg.AttemptKey, fx.Begin] = {}
+        self.running: dict[msg.AttemptKey, fx.LaunchRequest] = {}
         self.began_utc: dict[msg.AttemptKey, float] = {}
         self.untold: list[msg.AttemptEnded] = []  # that ended while no worker was here
         self.signals: list[fx.Effect] = []
@@ -81,7 +82,7 @@ class Host:
         for row in commit.inserted:
             assert row.id not in self.rows, "inserted twice"
         self.rows.update((row.id, row) for row in commit.inserted)
-        for row in commit.taken:
+        for row in commit.replicated:
             old = self.rows.get(row.id)
             if old is None or old.commit_id.rank() < row.commit_id.rank():
                 self.rows[row.id] = row
@@ -128,7 +129,7 @@ class Host:
             case fx.ReadBacklog(call, after):
                 waiting = (row for row in rows if row.id > after and row.state < TaskState.SUCCEEDED)
                 return ev.BacklogRead(call, sort_out(waiting))
-            case fx.ReadLacking(call, version_vector, after):
+            case fx.ReadMissingRows(call, version_vector, after):
                 covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
                 return ev.RowsRead(
                     call, [row for row in rows if row.id > after and row.lsn > covered.get(row.commit_id.term, 0)]
@@ -139,12 +140,12 @@ class Host:
                 return ev.IdsRead(call, [row.id for row in rows if row.id > after])
             case fx.ReadStates(call, ids):
                 return ev.StatesRead(call, states_of(self.rows, ids))
-            case fx.ReadEntries(call, array):
-                return ev.EntriesRead(call, *count_entries(self.rows, array))
-            case fx.ReadOld(call, before_s, old_commits, after):
+            case fx.ReadArrayTaskCounts(call, array):
+                return ev.ArrayTaskCountsRead(call, *count_entries(self.rows, array))
+            case fx.ReadExpired(call, before_s, old_commits, after):
                 return ev.IdsRead(call, old_ids(self.rows, before_s, old_commits, after))
-            case fx.ReadNotable(call, notability, before):
-                return ev.NotableRead(call, notable_rows(self.rows, notability, before))
+            case fx.ReadRetained(call, notability, before):
+                return ev.RetainedRead(call, notable_rows(self.rows, notability, before))
         raise AssertionError(effect)
 
 
@@ -167,10 +168,10 @@ class World:
         self.changes: list[fx.Change] = []
         self.announced: list[tuple[int, fx.AnnounceNode]] = []
         self.superseded: list[tuple[int, fx.Superseded]] = []
-        self.started: list[tuple[int, fx.Begin]] = []
+        self.started: list[tuple[int, fx.LaunchRequest]] = []
         self.sent: list[tuple[int, int, msg.Message]] = []
         self.logs: list[fx.Log] = []
-        self.forged: list[fx.Forged] = []
+        self.forged: list[fx.ReportForgery] = []
         self.runs: list[ScheduledRun] = []
         self.refuses_runs = ""  # a reason; "full": for now
         self._calls = 0
@@ -217,7 +218,7 @@ class World:
             if change.term is not None:
                 term, proof = change.term, change.proof
             newest = change.newest or newest
-            begun.update(dict.fromkeys(change.begun))
+            begun.update(dict.fromkeys(change.launched))
             for outcome in change.ended:
                 begun.pop(outcome.key, None)
                 ended[outcome.key] = outcome
@@ -236,7 +237,7 @@ class World:
         for number in range(workers):
             self.add(11 + number, "worker", offer=options.get("offer"))  # type: ignore[arg-type]
         self.run(1.0)
-        assert self.scheduler.leads
+        assert self.scheduler.is_leader
         return self
 
     @property
@@ -388,11 +389,11 @@ class World:
             case fx.Start(attempts):
                 for begin in attempts:
                     self._begin(node_id, host, begin)
-            case fx.Terminate() | fx.Kill() | fx.EndDelivery():
+            case fx.Terminate() | fx.Kill() | fx.AbortDelivery():
                 host.signals.append(effect)
             case fx.WriteJournal():
                 host.journal.append(effect)
-            case fx.Forged():
+            case fx.ReportForgery():
                 self.forged.append(effect)
             case fx.StartRun(run):
                 self.runs.append(run)
@@ -406,7 +407,7 @@ class World:
         """What the API does: make the task of a run, whose id follows from the run."""
         if self.refuses_runs:
             if self.refuses_runs != "full":
-                self.post(node_id, ev.RunLeftOut(run, "failed", self.refuses_runs))
+                self.post(node_id, ev.RunNotStarted(run, "failed", self.refuses_runs))
             return
         self._calls += 1
         spec = TaskSpec("command", name=run.name, owner=run.owner, submitted_s=self.utc)
@@ -430,7 +431,7 @@ class World:
 
     # -- Work ----------------------------------------------------------------------------------------------------------
 
-    def _begin(self, node_id: int, host: Host, begin: fx.Begin) -> None:
+    def _begin(self, node_id: int, host: Host, begin: fx.LaunchRequest) -> None:
         self.started.append((node_id, begin))
         host.running[begin.key] = begin
         host.began_utc[begin.key] = self.utc

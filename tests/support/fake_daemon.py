@@ -23,10 +23,10 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from taskd.api.bodies import LINES
+from taskd.api.bodies import NDJSON
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.server import app
-from taskd.api.server.request_reader import target_of
+from taskd.api.server.request_reader import parse_target
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.task_views import task_view
@@ -78,7 +78,7 @@ class FakeDaemon:
         with ExitStack() as stack:
             patch = stack.enter_context(pytest.MonkeyPatch.context())
             patch.setattr(UnixAuthenticator, "admit", self._admit)
-            patch.setattr(app, "target_of", self._target_of)
+            patch.setattr(app, "parse_target", self._target_of)
             patch.setattr(app, "dispatch", self._dispatch)
             self._loop = stack.enter_context(_loop_in_thread())
             self.start()
@@ -163,7 +163,7 @@ class FakeDaemon:
 
     def _target_of(self, request: web.BaseRequest) -> tuple[str, dict[str, str]]:
         self._connections.add(request.protocol)
-        return target_of(request)
+        return parse_target(request)
 
     async def _dispatch(self, request: ApiRequest, service: Service) -> ApiResponse:
         body = json.loads(request.body) if request.body else None
@@ -175,7 +175,7 @@ class FakeDaemon:
         response = await dispatch(request, service)
         if (request.method, request.path, response.status) == ("POST", "/v1/tasks", 200):
             self.submitted += body if isinstance(body, list) else [body]
-        if response.content_type == LINES and self._break_after:
+        if response.content_type == NDJSON and self._break_after:
             return replace(response, stream=_broken(response.stream, self._break_after.pop(0)))
         return response
 

@@ -18,9 +18,9 @@ from taskd.api.service import (
     ApiResponse,
     Caller,
     CleanedArchives,
-    CleanOrder,
+    CleanRequest,
     HandlerDefaults,
-    OwnReads,
+    LocalReads,
     ParamsCheck,
     Receipt,
     Service,
@@ -30,8 +30,8 @@ from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
-from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
-from taskd.core.tasks.checkpoints import record_copies
+from taskd.core.tasks.arrays import ArrayTaskBuilder, array_task_id, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.checkpoints import record_snapshots
 from taskd.core.tasks.id_times import list_position
 from taskd.core.tasks.queue_settings import decode_queue_settings
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
@@ -47,7 +47,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.curves.process import Readings
+from taskd.curves.process import ReadStateCache
 from taskd.curves.queries import RecordedStream, SeriesQuery
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, Unavailable
 from taskd.files.directory_query import DirectoryQuery
@@ -82,7 +82,7 @@ from taskd.schema.cluster import (
 from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
-from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
+from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, sum_usage
 from tests.sim.disk import count_entries
 
 NOW_UTC = 1_800_000_000.0
@@ -103,7 +103,7 @@ class FakeWatch:
         for task_id in ids:
             row = service.stored.get(task_id)
             if row is None:
-                if is_entry(task_id):
+                if is_array_task(task_id):
                     self.waiting.add(task_id)
                 continue
             if TaskState(row.state).is_final:
@@ -169,7 +169,7 @@ class FakeService:
         self.time_slicer = TimeSlicer()
         self.signer = Signer(b"secret")
         self.is_leader = leads
-        self.is_stopping = self.reads_own = False
+        self.is_stopping = self.reads_only_own_tasks = False
         self.leader: FakeService | None = None  # whom relay() reaches
         self.relayed: list[ApiRequest] = []
         self.failures = FailedRequests()
@@ -177,7 +177,7 @@ class FakeService:
         self.registrations = None
         self.service_list = ServiceList([], [], since=0.0, at=0.0, step=30.0)
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
-        self.allowed_reads = OwnReads.NOTHING
+        self.allowed_reads = LocalReads.NOTHING
         self.durability: Literal["local", "replicated"] = "local"
         self.doubted: set[int] = set()  # leaders whose decisions may be superseded
         self.node = self.cluster = self.tasks = self
@@ -239,7 +239,9 @@ class FakeService:
 
     @property
     def api(self) -> Service:
-        return Service(self, self, self, self.time_slicer, self.reads_own, self.failures, self.restricted_users)
+        return Service(
+            self, self, self, self.time_slicer, self.reads_only_own_tasks, self.failures, self.restricted_users
+        )
 
     def request(self, method: str, target: str, body: Any = None, caller: Caller = ALICE) -> ApiRequest:
         """The request for a target and a body."""
@@ -258,8 +260,8 @@ class FakeService:
     def write(self, array: str, *numbers: int) -> list[str]:
         """The leader writes these entries of an array."""
         row = self.stored[raw_id(array)]
-        entries = Entries(row.id, decode_spec(row.spec))
-        specs = {entry_id(row.id, number): entries.spec(number) for number in numbers}
+        entries = ArrayTaskBuilder(row.id, decode_spec(row.spec))
+        specs = {array_task_id(row.id, number): entries.spec(number) for number in numbers}
         new = [NewTask(task_id, spec, encode(spec)) for task_id, spec in specs.items()]
         self.stored.update({task.id: row_of(task) for task in new})
         return [id_text(task.id) for task in new]
@@ -294,7 +296,7 @@ class FakeService:
             last = record.attempts[-1]
             last.outcome, last.ended_utc, last.reason = outcome, self.now_utc(), reason
             last.report = report if isinstance(report, bytes) else encode(report)
-            record_copies(last, decode_report(last.report).copies)
+            record_snapshots(last, decode_report(last.report).snapshots)
             if is_array(row.id):
                 record.reason = reason
             return state
@@ -346,7 +348,7 @@ class FakeService:
             raise NoLeader()
         return await dispatch(request, self.leader.api, is_relayed=True)
 
-    async def own_reads(self) -> OwnReads:
+    async def local_reads(self) -> LocalReads:
         return self.allowed_reads
 
     def now_utc(self) -> float:
@@ -367,7 +369,7 @@ class FakeService:
     def metadata(self) -> FakeService:
         return self
 
-    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
+    def rows_of_kind(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         return (row for row in self.named_rows.values() if row.kind == kind)
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
@@ -428,11 +430,11 @@ class FakeService:
     async def reload(self) -> Reloaded:
         return Reloaded([])
 
-    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
-        self.pause = wanted
-        return OwnWorker("head", f"paused by {user}" if wanted is not None else "", 0)
+    async def set_pause(self, user: str, pause_request: PauseRequest | None, /) -> OwnWorker:
+        self.pause = pause_request
+        return OwnWorker("head", f"paused by {user}" if pause_request is not None else "", 0)
 
-    async def ask_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
+    async def forward_to_local_worker(self, request: ApiRequest, wait_s: float, /) -> ApiResponse:
         return ApiResponse(body=msgspec.json.encode({"forwarded": request.query}))
 
     async def wait_for_offers(self) -> bool:
@@ -461,7 +463,7 @@ class FakeService:
     def progress(self, array: bytes) -> dict[str, int] | None:
         return self.counts.get(array)
 
-    def held_up(self) -> dict[bytes, bytes]:
+    def delayed_tasks(self) -> dict[bytes, bytes]:
         return {}
 
     def uploading_archive(self, id: bytes, caller: Caller) -> str:
@@ -479,14 +481,14 @@ class FakeService:
     def digests(self, text: str) -> list[bytes]:
         return self.signer.digests(text)
 
-    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
+    async def ids_with_suffix(self, suffix: str, limit: int) -> list[bytes]:
         return [task_id for task_id in sorted(self.stored, reverse=True) if task_id.hex().endswith(suffix)][:limit]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         return sorted((row.id for row in self.stored.values() if row.job_number == number), reverse=True)[:limit]
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        own = [row.id for row in self.stored.values() if row.owner == owner and not is_entry(row.id)]
+        own = [row.id for row in self.stored.values() if row.owner == owner and not is_array_task(row.id)]
         return max((task_id for task_id in own if is_array(task_id) or not only_arrays), default=None)
 
     async def watch(self, ids: list[bytes]) -> FakeWatch:
@@ -500,7 +502,7 @@ class FakeService:
         if row is None or TaskState(row.state).is_final:
             return None
         fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
-        return Explanation(id_text(id), TaskState(row.state).word, "Resources", self.why, 0, None, [fit])
+        return Explanation(id_text(id), TaskState(row.state).display_name, "Resources", self.why, 0, None, [fit])
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         return Explanation("", "queued", "Resources", "every worker is busy", None, None, [])
@@ -511,14 +513,14 @@ class FakeService:
     async def enter(self, key: AttemptKey, stream: str) -> bool:
         return True
 
-    async def ask_directories(self, worker: int, query: DirectoryQuery) -> bytes:
+    async def query_directories(self, worker: int, query: DirectoryQuery) -> bytes:
         raise Unavailable("that machine is off")
 
     async def stored_series(self, worker: int, query: SeriesQuery) -> bytes:
         raise Unavailable("that machine is off")
 
     async def recorded_series(self, stream: RecordedStream, points_max: int) -> bytes:
-        return msgspec.msgpack.encode(Readings().answer(stream, points_max))
+        return msgspec.msgpack.encode(ReadStateCache().handle_request(stream, points_max))
 
     def newest_metrics(self, id: bytes) -> dict[str, float]:
         return {}
@@ -566,7 +568,7 @@ class FakeService:
     def running_on(self, node_id: int) -> list[NodeTask]:
         return next((view.tasks for view in self.node_views if view.node_id == node_id), [])
 
-    def is_away(self, node_id: int) -> bool:
+    def is_offline(self, node_id: int) -> bool:
         return False
 
     def node_name(self, node_id: int) -> str:
@@ -576,11 +578,11 @@ class FakeService:
     def handlers(self) -> list[HandlerView]:
         return [HandlerView("resize", "Resize an image.", "1", msgspec.Raw(b'{"type":"object"}'), [8])]
 
-    async def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+    async def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
         self.open_streams += 1
         try:
             while (event := await self.event_queue.get()) is not None:
-                if wanted.wants(event.kind, UUID(event.id).bytes if event.id else b""):
+                if event_filter.matches(event.kind, UUID(event.id).bytes if event.id else b""):
                     yield [event]
         finally:
             self.open_streams -= 1
@@ -589,7 +591,7 @@ class FakeService:
         own, replica = (7, "head") if self.is_leader else (9, "second"), SchedulerView(7, "head", "leading", 0, 0, True)
         return ClusterView(
             "default", *own, ["scheduler"], 7, "head", 3, "ok", "", self.durability, 1, 1, 2, 0, {"queued": 1}, "0",
-            [replica], self.is_leader, self.refuses, read=("own" if self.reads_own else "all",),
+            [replica], self.is_leader, self.refuses, read=("own" if self.reads_only_own_tasks else "all",),
         )  # fmt: skip
 
     def ready(self) -> Ready:
@@ -606,13 +608,13 @@ class FakeService:
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
         return await self.get_archive(caller, name)
 
-    async def clean_archives(self, order: CleanOrder, /) -> CleanedArchives:
+    async def clean_archives(self, order: CleanRequest, /) -> CleanedArchives:
         return CleanedArchives(0, set())
 
     async def absent_archives(self, names: set[str], /) -> AbsentArchives:
         return {}
 
-    def keeping_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
+    def protecting_archives(self, names: set[str], /) -> AbstractAsyncContextManager[AbsentArchives]:
         return nullcontext({})
 
     async def get_archive(self, caller: Caller, name: str) -> ApiResponse:
@@ -637,14 +639,14 @@ class FakeService:
     def worker_sizes(self) -> dict[int, WorkerSize]:
         return {}
 
-    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+    def would_reject(self, worker: int, spec: TaskSpec) -> bool:
         """The workers run commands as their submitters."""
         return spec.origin == "worker"
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         return False
 
-    def is_scheduler_away(self) -> bool:
+    def is_any_scheduler_offline(self) -> bool:
         return False
 
     def finished_age_max_s(self) -> float:
@@ -652,7 +654,7 @@ class FakeService:
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         rows = [self.stored[task_id] for task_id in sorted(self.stored) if task_id > after][:100]
-        return add_up([_usage_columns(row, query) for row in rows], query)
+        return sum_usage([_usage_columns(row, query) for row in rows], query)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         rows = await self.list(query)
@@ -681,7 +683,7 @@ def _matches(row: TaskRow, query: Query) -> bool:
     return (
         (not query.states or row.state in query.states)
         and not (query.skips_retried and row.retried_as and not is_array(row.id))
-        and not 0 < row.finished_s < query.ended_after_utc
+        and not 0 < row.finished_s < query.finished_after_utc
         and (not query.queues or row.queue in query.queues)
         and (not query.types or row.type in query.types)
         and (not query.owners or row.owner in query.owners)
@@ -693,9 +695,9 @@ def _matches(row: TaskRow, query: Query) -> bool:
         )
         and (not query.before or _sort_key(row, query) < query.before)
         and (
-            is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(query.array)
+            is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(query.array)
             if query.array
-            else query.with_entries or not is_entry(row.id)
+            else query.with_array_tasks or not is_array_task(row.id)
         )
     )
 

@@ -15,7 +15,7 @@ from aiohttp import web_fileresponse
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.files.keys import task_key
-from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, judge_claim
+from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, verify_claim
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup, main
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
@@ -105,7 +105,7 @@ class Node:
         claim = None
         while not isinstance(claim, AttemptClaim):
             claim = msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison | AttemptClaim)
-        self._control.send(msgspec.msgpack.encode(CheckedClaim(claim, judge_claim(claim, row))))
+        self._control.send(msgspec.msgpack.encode(CheckedClaim(claim, verify_claim(claim, row))))
 
     def wait_for_report(self, text: str) -> None:
         """Wait until the process reports a comparison with others whose problem has this text, or none for ""."""

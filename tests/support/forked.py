@@ -23,15 +23,15 @@ from typing import NoReturn
 
 import msgspec
 
-from taskd.daemon import archive_deletion, archive_retention, old_copies, startup
-from taskd.daemon.file_process import FileProcessMonitor
+from taskd.daemon import archive_deletion, archive_retention, snapshot_pruning, startup
+from taskd.daemon.file_server_monitor import FileServerMonitor
 from taskd.util.system import failpoints
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor import holders
 from taskd.worker.supervisor import main as supervisor
 from taskd.worker.supervisor import main as supervisor_main
-from taskd.worker.supervisor.cgroups import Cgroups
-from taskd.worker.supervisor.shim import copier
+from taskd.worker.supervisor.cgroups import CgroupTree
+from taskd.worker.supervisor.shim import snapshotter
 
 # Among them is what taskd imports when it is needed.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]
@@ -89,22 +89,22 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
     os.environ.update(env)
     importlib.reload(failpoints)  # It reads the environment when it is imported.
     if minute_s := float(env.get("ALTERED_COPY_S", 0)):
-        copier.COPY_S = copier.RETRY_S = minute_s
-        copier.OVERDUE_S *= minute_s / 60
-        copier.QUIET_WAIT_S *= minute_s / 60
-        copier.ROOM_WAIT_S = 2 * minute_s
-        archive_retention.COPIES_S = archive_retention.PAUSE_S_MIN = minute_s / 2
+        snapshotter.SNAPSHOT_INTERVAL_S = snapshotter.RETRY_S = minute_s
+        snapshotter.OVERDUE_S *= minute_s / 60
+        snapshotter.QUIET_WAIT_S *= minute_s / 60
+        snapshotter.STORE_SPACE_WAIT_S = 2 * minute_s
+        archive_retention.SNAPSHOT_PRUNE_S = archive_retention.INTERVAL_S_MIN = minute_s / 2
         archive_deletion.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
-        archive_retention.UNNAMED_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
-        old_copies.UNUSED_S *= minute_s / 60
-        copier.COPY_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
+        archive_retention.UNREFERENCED_TTL_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
+        snapshot_pruning.UNUSED_S *= minute_s / 60
+        snapshotter.SNAPSHOT_SHARE = 1.0  # On a busy machine one copy can take seconds, and the pause after it minutes.
     if year_s := float(env.get("ALTERED_HISTORY_S", 0)):
         usual = startup.scheduler_settings
         startup.scheduler_settings = lambda config: msgspec.structs.replace(usual(config), history_age_max_s=year_s)
     if group := env.get("ALTERED_CGROUP"):
-        supervisor_main.delegated = lambda *_: Cgroups(Path(group), frozenset())  # type: ignore[attr-defined]
+        supervisor_main.set_up_delegated_tree = lambda *_: CgroupTree(Path(group), frozenset())  # type: ignore[attr-defined]
     if env.get("ALTERED_LATE_FILE_PROCESS"):
-        FileProcessMonitor._starts_at_once = lambda self: False  # type: ignore[method-assign]
+        FileServerMonitor._should_start_eagerly = lambda self: False  # type: ignore[method-assign]
     if boot_id := env.get("ALTERED_BOOT_ID"):
         holders.BOOT_ID = Path(boot_id)
     _fork_supervisor()

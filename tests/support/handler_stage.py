@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner.base import WorkerContext
@@ -69,8 +69,8 @@ class HandlerStage(Audience):
         self.forget()
         return self
 
-    def begin(self, type: str, **params: Any) -> Begin:
-        return Begin(new_key(), TaskSpec(type=type, params=msgspec.json.encode(params)))
+    def begin(self, type: str, **params: Any) -> LaunchRequest:
+        return LaunchRequest(new_key(), TaskSpec(type=type, params=msgspec.json.encode(params)))
 
     def start(self, type: str, **params: Any) -> AttemptKey:
         """Start one call."""
@@ -78,7 +78,7 @@ class HandlerStage(Audience):
         self.pool.start([begin])
         return begin.key
 
-    def start_all(self, *begins: Begin) -> list[AttemptKey]:
+    def start_all(self, *begins: LaunchRequest) -> list[AttemptKey]:
         """Start calls together, in this order."""
         self.pool.start(list(begins))
         return [begin.key for begin in begins]
@@ -94,7 +94,7 @@ class HandlerStage(Audience):
     @property
     def children(self) -> list[Child]:
         """The processes that can be given calls."""
-        return [child for child in self.pool._process_manager.children if child.takes_calls]
+        return [child for child in self.pool._process_manager.children if child.can_accept_calls]
 
     @property
     def pids(self) -> set[int]:

@@ -19,21 +19,21 @@ from aiohttp import web, web_fileresponse
 
 from taskd.api.server.https import TlsListener
 from taskd.api.server.unix_listener import UnixListener
-from taskd.api.service import ApiResponse, CleanOrder
+from taskd.api.service import ApiResponse, CleanRequest
 from taskd.config.settings import Config, NetworkSection, NodeSection, SchedulerSection
 from taskd.core.events import Loaded
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.archives import names_in
-from taskd.core.tasks.arrays import is_array, is_entry
+from taskd.core.tasks.archives import find_archive_names
+from taskd.core.tasks.arrays import is_array, is_array_task
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles
 from taskd.daemon import archive_retention
 from taskd.daemon.archive_retention import ArchiveRetention
-from taskd.daemon.file_transfers import open_session, read_whole, url_of
+from taskd.daemon.file_transfers import archive_url, open_session, read_response
 from taskd.daemon.files import Files
 from taskd.files.keys import task_key
 from taskd.fileserver import blob_store
 from taskd.fileserver.blob_store import Sender
-from taskd.fileserver.main import FileProcess, FilesConnection, Setup, sender_headers
+from taskd.fileserver.main import FilesConnection, FileServer, Setup, sender_headers
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.scheduler import Scheduler
@@ -60,10 +60,10 @@ class RowsOfHost:
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], None]:
         rows = [row for row in self._rows.values() if not query.states or row.state in query.states]
-        rows = [row for row in rows if not 0 < row.finished_s < query.ended_after_utc]
+        rows = [row for row in rows if not 0 < row.finished_s < query.finished_after_utc]
         if query.only_arrays:
             return [row for row in rows if is_array(row.id)], None
-        return [row for row in rows if query.with_entries or not is_entry(row.id)], None
+        return [row for row in rows if query.with_array_tasks or not is_array_task(row.id)], None
 
 
 class LabScheduler:
@@ -83,7 +83,7 @@ class LabScheduler:
         self.retention = ArchiveRetention(self.files, store, self.core.metadata)
         self._control = socket.socket(socket.AF_UNIX)
         setup = Setup(node, Keys(KEY).text, str(self.directory), config, self.files.process.secret)
-        process = self.process = FileProcess(setup, self._control)
+        process = self.process = FileServer(setup, self._control)
         http = self._http = web.Server(process._handle)
         local = self.files.process._listeners[0].dup()  # Its listener closes this one.
         remote = self.files.process._listeners[1]
@@ -106,20 +106,20 @@ class LabScheduler:
 
     async def connect(self, cluster: Cluster) -> None:
         self.files.process.cluster = cluster
-        await self.process._other_schedulers.change(cluster)
+        await self.process._other_schedulers.update_cluster(cluster)
 
     async def compare(self) -> None:
         await self.process._evictor.refresh()
-        await self.process._replicas.complete(lambda comparison: None)
+        await self.process._replicas.sync_once(lambda comparison: None)
         for port in self.files.process.cluster.schedulers:
-            await self.process._old_replicas.compare(port)
+            await self.process._evictable_replicas.sync_with(port)
 
     async def ask(self, method: str, name: str, content: bytes | None = None, **headers: str) -> ApiResponse:
         async with (
             open_session(self.files.process.socket) as session,
-            session.request(method, url_of(name), data=content, headers=headers) as response,
+            session.request(method, archive_url(name), data=content, headers=headers) as response,
         ):
-            return await read_whole(response)
+            return await read_response(response)
 
     async def close(self) -> None:
         for listener in self._listeners:
@@ -147,7 +147,7 @@ class SimulatedLab:
 
     @property
     def leader(self) -> LabScheduler:
-        return next(it for it in self.running if it.core.leads)
+        return next(it for it in self.running if it.core.is_leader)
 
     async def connect(self) -> None:
         """Let the cluster settle after a scheduler has come or gone."""
@@ -192,10 +192,10 @@ class SimulatedLab:
         """Returns the archives that stay."""
         self.world.run(0.1)
         row = self.leader.rows[task]
-        archives = dict.fromkeys(names_in(row.spec, row.record), row.finished_s + 0.01)
-        cleaned = await self.leader.retention.clean(CleanOrder({task}, archives, {row.owner}))
+        archives = dict.fromkeys(find_archive_names(row.spec, row.record), row.finished_s + 0.01)
+        cleaned = await self.leader.retention.clean(CleanRequest({task}, archives, {row.owner}))
         self.world.run(0.1)
-        return cleaned.staying
+        return cleaned.remaining
 
 
 @asynccontextmanager
@@ -207,7 +207,7 @@ async def simulated_lab(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "time", lambda: lab.world.utc)
         patch.setattr(archive_retention, "monotonic", lambda: lab.world.now)
-        patch.setattr(blob_store, "RECOUNT_S", 0.0)
+        patch.setattr(blob_store, "RECOUNT_INTERVAL_S", 0.0)
         patch.setattr(web_fileresponse, "NOSENDFILE", True)
         try:
             await lab.connect()

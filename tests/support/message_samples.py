@@ -33,7 +33,7 @@ assignments = st.builds(msg.Assignment, keys, bodies)
 moments = st.floats(0, 1e11)
 progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
 copies = st.builds(
-    msg.CheckpointCopy,
+    msg.DirectorySnapshot,
     st.just(1),
     st.just("0" * 64),
     st.just(()),
@@ -48,7 +48,7 @@ started = st.builds(
     keys,
     moments,
     st.none() | progress,
-    st.none() | st.builds(msg.CopyStatus, st.just(msg.AttemptOrigin("copy", "", "")), copies, st.just("")),
+    st.none() | st.builds(msg.SnapshotStatus, st.just(msg.AttemptOrigin("copy", "", "")), copies, st.just("")),
 )
 ended = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), moments, moments, bodies)
 
@@ -85,7 +85,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Schedulers: st.builds(
         msg.Schedulers,
         st.integers(0, 65_535),
-        st.lists(st.builds(msg.SchedulerPlace, unsigned, names), max_size=4).map(tuple),
+        st.lists(st.builds(msg.SchedulerAddress, unsigned, names), max_size=4).map(tuple),
     ),
     msg.Claim: st.builds(msg.Claim, terms, many_commit_ids),
     msg.Denied: st.builds(msg.Denied, terms, st.none() | terms, st.none() | terms),
@@ -149,7 +149,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Abandon(1, True),
     msg.Leading(_TERM),
     msg.Problems((Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),), "3fa0"),
-    msg.Schedulers(7710, (msg.SchedulerPlace(7, "10.0.0.7:7710"),)),
+    msg.Schedulers(7710, (msg.SchedulerAddress(7, "10.0.0.7:7710"),)),
     msg.Claim(_TERM, _DOTS),
     msg.Denied(_TERM, None, _TERM),
     msg.Attach(_TERM, _DOTS),

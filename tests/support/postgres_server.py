@@ -15,7 +15,7 @@ from typing import Any
 
 import asyncpg
 
-from taskd.integrations.forwarder.schema import schema
+from taskd.integrations.forwarder.schema import outbox_sql
 from taskd.worker.supervisor.process_tree import descendants
 from tests.support.cluster import eventually
 
@@ -72,7 +72,7 @@ class Server:
         """Create the schema as an administrator does, and the application's role with a table of its own."""
         self.psql(f'CREATE ROLE "{APPLICATION}" LOGIN; CREATE ROLE "{STRANGER}" LOGIN;')
         self.psql(f"CREATE TABLE orders (number int, customer text, task uuid); GRANT ALL ON orders TO {APPLICATION}")
-        self.psql(schema(APPLICATION, FORWARDER))
+        self.psql(outbox_sql(APPLICATION, FORWARDER))
 
     async def connect(self, role: str) -> Any:
         """A connection to the database."""

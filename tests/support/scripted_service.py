@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from taskd.api.service import Caller, Receipt
 from taskd.client.ids import new_id
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import numbers_from
+from taskd.core.tasks.arrays import indexes_from
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import FINAL, ErrorInfo, Outcome, Report, TaskSpec, TaskState, decode_spec
 from taskd.protocol.messages import id_text
@@ -122,7 +122,7 @@ class ScriptedService(FakeService):
         spec = decode_spec(self.stored[task_id].spec)
         if spec.array is not None:
             self.change(id_text(task_id), TaskState.OPEN)
-            for entry in self.write(id_text(task_id), *numbers_from(spec.array, 0)):
+            for entry in self.write(id_text(task_id), *indexes_from(spec.array, 0)):
                 self._work(raw_id(entry))
             return
         match spec.argv or spec.shell.split() or [spec.type]:
@@ -229,7 +229,7 @@ class ScriptedService(FakeService):
             return None
         fields = _take(self.explanations) if self.explanations else {}
         usual = self.explain_spec(decode_spec(row.spec))
-        return replace(usual, id=id_text(id), state=TaskState(row.state).word, **fields)
+        return replace(usual, id=id_text(id), state=TaskState(row.state).display_name, **fields)
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         text = "every worker that could run it is busy, and 3 tasks come first"
@@ -244,7 +244,7 @@ class ScriptedService(FakeService):
     def status(self) -> ClusterView:
         return self._status
 
-    async def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+    async def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
         yield self.event_views
         await self.wait_for(lambda: self.events_end)
 

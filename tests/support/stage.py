@@ -18,14 +18,14 @@ from typing import Any, Self
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Term
 from taskd.util.system import subprograms
 from taskd.version import VERSION
 from taskd.worker.runner.base import WorkerContext, base_environment
-from taskd.worker.runner.commands import CommandRunner, held_notes
+from taskd.worker.runner.commands import CommandRunner, load_recovery_notes
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.output.retention import Stream
 from taskd.worker.runner.supervisor_client import SupervisorClient
@@ -73,7 +73,7 @@ class Audience:
         assert started or ended
         self.calls += 1
         for beginning in started:
-            if beginning.copies is not None:
+            if beginning.snapshots is not None:
                 continue
             if beginning.progress is not None:
                 self.progress[beginning.key] = beginning.progress.line
@@ -137,17 +137,17 @@ class Stage(Audience):
 
     def on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         super().on_progress(started, ended)
-        self.kind.written_down(ended)
+        self.kind.on_journaled(ended)
 
     async def __aenter__(self) -> Self:
         await self.supervisor.open()
-        await self.output.open([note.key for note, _ in held_notes(self.supervisor).values()])
+        await self.output.open([note.key for note, _ in load_recovery_notes(self.supervisor).values()])
         await self.kind.open()
         self.held = self.kind.resume()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.kind.keeps_tasks = self.keeps_tasks
+        self.kind.should_keep_tasks = self.keeps_tasks
         await self.kind.close()
         await self.supervisor.close()
         if self.keeps_tasks and (process := self.supervisor._process) is not None:
@@ -164,7 +164,7 @@ class Stage(Audience):
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
         """Start an attempt of a new task."""
         key = new_key()
-        self.kind.start([Begin(key, TaskSpec(type="command", argv=argv, **spec))])
+        self.kind.start([LaunchRequest(key, TaskSpec(type="command", argv=argv, **spec))])
         return key
 
     async def run(self, *argv: str, **spec: Any) -> End:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.arrays import array_id, array_task_id
 from taskd.core.tasks.id_times import KEY_WINDOW_MS
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, encode
 from taskd.errors import StoreError
@@ -226,8 +226,8 @@ PAGE = [
         (Query(labels=(("team", "re"),)), []),
         (Query(labels=(("team", ""),)), []),
         (Query(states=(S.FAILED,), labels=(("team", "red"),), queues=("b",)), [2]),
-        (Query(ended_after_utc=2.0), [5, 4, 3, 2, 1]),
-        (Query(ended_after_utc=2.1, owners=("ann", "bob")), [4, 1]),
+        (Query(finished_after_utc=2.0), [5, 4, 3, 2, 1]),
+        (Query(finished_after_utc=2.1, owners=("ann", "bob")), [4, 1]),
     ],
 )
 async def test_lists_match_their_query(store: Store, query: Query, expected: list[int]):
@@ -301,7 +301,7 @@ def test_any_end_of_an_id_is_looked_for_and_none_ends_the_store(store: Store):
         @given(st.text(st.characters(), min_size=1, max_size=40), st.integers(1, 3))
         def check(suffix: str, limit: int) -> None:
             try:
-                found = runner.run(store.ending_in(suffix, limit))
+                found = runner.run(store.ids_with_suffix(suffix, limit))
             except StoreError:
                 with pytest.raises(UnicodeEncodeError):
                     suffix.encode()
@@ -310,7 +310,7 @@ def test_any_end_of_an_id_is_looked_for_and_none_ends_the_store(store: Store):
             assert found == expected[:limit]
 
         check()
-        assert runner.run(store.ending_in("05")) == [task_id(5)]
+        assert runner.run(store.ids_with_suffix("05")) == [task_id(5)]
 
 
 @pytest.mark.parametrize("length", [0, 1, 31, 32, 255, 256, 70_000])
@@ -356,7 +356,7 @@ async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
     assert numbers(await store.list(Query(states=(S.QUEUED,)))) == [many // 2]
     assert await store.newest("eve", LATER_S) == task_id(3)
     assert await store.newest("nobody", LATER_S) is None
-    assert await store.ending_in(task_id(2).hex()[-12:]) == [task_id(2)]
+    assert await store.ids_with_suffix(task_id(2).hex()[-12:]) == [task_id(2)]
 
 
 async def test_a_list_of_large_tasks_is_whole(store: Store):
@@ -396,7 +396,7 @@ async def test_a_cancelled_reader_does_not_shift_later_answers(store: Store):
 )
 async def test_ids_by_their_end(store: Store, suffix: str, limit: int, expected: list[int]):
     await store.commit(commit([task_row(number) for number in range(40)]))
-    assert await store.ending_in(suffix, limit) == [task_id(number) for number in expected]
+    assert await store.ids_with_suffix(suffix, limit) == [task_id(number) for number in expected]
 
 
 async def test_the_newest_task_of_a_user(store: Store):
@@ -439,7 +439,7 @@ async def test_pages_by_position_are_in_submission_order(store: Store):
             ids = [(first + index).to_bytes(16) for index in range(3)]
             if chance.random() < 0.01:
                 ids = [array_id(ids[0], chance.randbytes(16))]
-                entries.append(replace(task_row(1, submitted_s=time_ms / 1000), id=entry_id(ids[0], 1)))
+                entries.append(replace(task_row(1, submitted_s=time_ms / 1000), id=array_task_id(ids[0], 1)))
             state = chance.choices([TaskState.SUCCEEDED, TaskState.FAILED, TaskState.QUEUED], [98, 1, 1])[0]
             labels = {"a": "b"} if chance.random() < 0.01 else {}
             name = "rare" if chance.random() < 0.002 else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, number_of
+from taskd.core.tasks.arrays import array_id, array_index_of, array_task_id, array_task_id_prefix
 from taskd.core.tasks.spec import Condition, TaskSpec, TaskState, encode
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, Store
@@ -31,7 +31,7 @@ def row(id: bytes, state: TaskState = S.SUCCEEDED, ended_utc: float = 0.0, **col
 
 
 def entries(array: bytes, *numbers: int) -> list[bytes]:
-    return [entry_id(array, number) for number in numbers]
+    return [array_task_id(array, number) for number in numbers]
 
 
 async def listed(store: Store, **query) -> list[bytes]:
@@ -50,13 +50,13 @@ async def test_the_states_of_any_number_of_tasks(store: Store):
 
 
 async def test_entries_are_counted_by_state(store: Store):
-    assert await store.entries(SWEEP) == ({}, None)
+    assert await store.array_task_counts(SWEEP) == ({}, None)
     ids = entries(SWEEP, *range(1, 45_001))  # More than two slices.
-    rows = [row(id, S.FAILED if number_of(id) % 3 else S.SUCCEEDED) for id in ids]
+    rows = [row(id, S.FAILED if array_index_of(id) % 3 else S.SUCCEEDED) for id in ids]
     others = [row(id, S.RUNNING) for id in (BEFORE, SWEEP, SIBLING, AFTER, *entries(SIBLING, 0, 16_777_215))]
     await store.commit(commit([*rows, *others]))
-    assert await store.entries(SWEEP) == ({S.FAILED: 30_000, S.SUCCEEDED: 15_000}, 45_000)
-    assert await store.entries(SIBLING) == ({S.RUNNING: 2}, 16_777_215)
+    assert await store.array_task_counts(SWEEP) == ({S.FAILED: 30_000, S.SUCCEEDED: 15_000}, 45_000)
+    assert await store.array_task_counts(SIBLING) == ({S.RUNNING: 2}, 16_777_215)
 
 
 async def test_a_list_has_the_entries_of_one_array_or_none(store: Store):
@@ -72,7 +72,7 @@ async def test_a_list_has_the_entries_of_one_array_or_none(store: Store):
     assert await listed(store, array=SWEEP, states=(S.FAILED,), skips_retried=True) == entries(SWEEP, 3, 2, 1)
     assert await listed(store, array=SIBLING) == entries(SIBLING, 9, 0)
     assert await listed(store, array=BEFORE) == []
-    everything = await listed(store, states=(S.FAILED,), skips_retried=True, with_entries=True)
+    everything = await listed(store, states=(S.FAILED,), skips_retried=True, with_array_tasks=True)
     assert (sorted(everything), everything) == (sorted(failed), sorted(failed, reverse=True))
 
 
@@ -91,14 +91,14 @@ async def test_a_search_passes_over_the_entries_of_other_arrays(store: Store):
     ids = [BEFORE, *entries(SWEEP, *range(45_000)), *entries(SIBLING, 1)]  # More than two slices.
     await store.commit(commit(map(row, ids)))
     assert await store.scan(Query(array=SIBLING)) == ([row(ids[-1])], None)
-    assert await store.scan(Query()) == ([], entry_id(SWEEP, 0))
+    assert await store.scan(Query()) == ([], array_task_id(SWEEP, 0))
 
 
 async def test_short_ids_and_the_newest_task_mean_the_array(store: Store):
     ids = [SWEEP, *entries(SWEEP, 1, int.from_bytes(SWEEP[-3:]))]
     await store.commit(commit([row(BEFORE, submitted_s=MADE_S), *(row(id, submitted_s=MADE_S + 1) for id in ids)]))
-    assert await store.ending_in(SWEEP.hex()[-6:]) == [SWEEP]
-    assert await store.ending_in("000001") == []
+    assert await store.ids_with_suffix(SWEEP.hex()[-6:]) == [SWEEP]
+    assert await store.ids_with_suffix("000001") == []
     assert await store.newest("ann", LATER_S) == SWEEP
     await store.commit(commit([row(AFTER, submitted_s=MADE_S + 2)]))
     assert await store.newest("ann", LATER_S) == AFTER
@@ -114,7 +114,7 @@ async def old(store: Store, before_s: float) -> list[bytes]:
     found: list[bytes] = []
     after: bytes | None = b""
     while after is not None:
-        ids, after = await store.ended_before(MADE_S + before_s, ALL_OLD, after)
+        ids, after = await store.finished_before(MADE_S + before_s, ALL_OLD, after)
         found += ids
     return found
 
@@ -135,15 +135,15 @@ async def test_a_notable_task_and_the_entries_of_a_notable_array_are_not_old(sto
     notable = [msgspec.structs.replace(it, notability=1) for it in plain]
     await store.commit(commit([*notable, *(row(id, ended_utc=5) for id in (*entries(SWEEP, 1, 2), AFTER))]))
     assert await old(store, 30) == [AFTER]
-    found, before = await store.notable(1, b"")
+    found, before = await store.retained(1, b"")
     assert [(it.id, it.commit_id) for it in found] == [(it.id, it.commit_id) for it in reversed(notable)]
-    assert (await store.notable(1, SWEEP), before) == ((found[1:], None), None)
+    assert (await store.retained(1, SWEEP), before) == ((found[1:], None), None)
     await store.commit(commit(updated=plain))
     assert await old(store, 30) == [BEFORE, *entries(SWEEP, 1, 2), AFTER]
 
 
 async def test_entries_without_an_array_go_by_their_own_time(store: Store):
-    await store.commit(commit([row(entry_id(SWEEP, number), ended_utc=10 * number) for number in (1, 2, 3)]))
+    await store.commit(commit([row(array_task_id(SWEEP, number), ended_utc=10 * number) for number in (1, 2, 3)]))
     assert await old(store, 25) == entries(SWEEP, 1, 2)
 
 
@@ -165,7 +165,7 @@ async def test_a_task_is_old_only_if_its_commit_is_old_too(store: Store):
     other = CommitId(Term(term.epoch, term.node_id, 7), 9)
 
     async def found(*old_commits: CommitId) -> list[bytes]:
-        return (await store.ended_before(MADE_S + 30, old_commits, b""))[0]
+        return (await store.finished_before(MADE_S + 30, old_commits, b""))[0]
 
     assert await found() == await found(other) == []
     assert await found(other, CommitId(term, 2)) == [BEFORE]
@@ -182,12 +182,12 @@ async def test_dependents_are_found_by_the_prefixes_of_their_prerequisites(store
     rows = [
         row(BEFORE),
         dependent(SWEEP, BEFORE),
-        dependent(entry_id(SWEEP, 1), BEFORE),
+        dependent(array_task_id(SWEEP, 1), BEFORE),
         dependent(of_task, AFTER),
-        dependent(of_entry, entry_id(SWEEP, 1)),
+        dependent(of_entry, array_task_id(SWEEP, 1)),
         dependent(of_both, BEFORE, AFTER),
     ]
     await store.commit(commit(rows))
     assert await listed(store, after_prefixes=(BEFORE,)) == [of_both, SWEEP]
-    assert await listed(store, after_prefixes=(AFTER, array_prefix_of(SWEEP))) == [of_both, of_entry, of_task]
+    assert await listed(store, after_prefixes=(AFTER, array_task_id_prefix(SWEEP))) == [of_both, of_entry, of_task]
     assert await listed(store, after_prefixes=(SIBLING,)) == []

@@ -79,7 +79,7 @@ async def test_only_the_part_within_the_period_counts(store: Store) -> None:
     found = await sums_of(store, replace(PERIOD, by="queue"))
     seconds = {queue: (sums.cpu_reserved_s, sums.cpu_used_s) for queue, sums in found.items()}
     assert seconds == {"start": (300, 60), "end": (100, 40), "both": (1000, 40)}
-    assert (await store.usage(PERIOD, b"")).first_end_utc == 900
+    assert (await store.usage(PERIOD, b"")).first_finished_utc == 900
 
 
 async def test_the_size_of_the_worker_decides_what_is_reserved(store: Store) -> None:

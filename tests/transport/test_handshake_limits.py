@@ -8,18 +8,18 @@ import pytest
 
 from taskd.transport import address_book as hints_module
 from taskd.transport import handshake_limits as gate_module
-from taskd.transport import refusal_log as refusals_module
-from taskd.transport.address_book import MET_S, NAMES_MAX, AddressBook
+from taskd.transport import rejection_log as refusals_module
+from taskd.transport.address_book import NAMES_MAX, REDIAL_VERIFIED_S, AddressBook
 from taskd.transport.handshake_limits import (
     KNOWN_BURST,
-    KNOWN_S,
+    KNOWN_TTL_S,
     SOURCE_BURST,
     SOURCE_PER_S,
-    STRANGERS_BURST,
+    UNKNOWN_TOTAL_BURST,
     HandshakeLimiter,
     source_of,
 )
-from taskd.transport.refusal_log import LOGGED_S, RefusalLog
+from taskd.transport.rejection_log import LOG_INTERVAL_S, RejectionLog
 
 
 def admitted(handshake_limiter: HandshakeLimiter, host: str, tries: int, now: float = 0.0) -> int:
@@ -38,7 +38,7 @@ def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
 
 def test_all_unknown_addresses_share_one_budget() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
-    assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == STRANGERS_BURST
+    assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == UNKNOWN_TOTAL_BURST
     assert "unknown peers" in handshake_limiter.admit("10.1.0.1", 0.0)
 
 
@@ -51,8 +51,8 @@ def test_a_node_that_came_before_is_kept_out_by_no_flood() -> None:
     assert "unknown peers" in handshake_limiter.admit("10.9.0.1", 0.0)
     assert admitted(handshake_limiter, "10.0.0.7", 1000) == KNOWN_BURST
     assert (
-        "unknown peers" in handshake_limiter.admit("10.0.0.7", KNOWN_S)
-        or admitted(handshake_limiter, "10.0.0.7", 1000, KNOWN_S) < KNOWN_BURST
+        "unknown peers" in handshake_limiter.admit("10.0.0.7", KNOWN_TTL_S)
+        or admitted(handshake_limiter, "10.0.0.7", 1000, KNOWN_TTL_S) < KNOWN_BURST
     )
 
 
@@ -69,7 +69,7 @@ def test_handshakes_of_a_member_are_limited_too() -> None:
     while not handshake_limiter.admit("10.0.0.1", 0.0):
         handshake_limiter.on_hello("10.0.0.1", 0.0)
         greeted += 1
-    assert greeted < gate_module.GREETED_BURST + SOURCE_BURST + KNOWN_BURST + 1
+    assert greeted < gate_module.REFUNDS_BURST + SOURCE_BURST + KNOWN_BURST + 1
 
 
 def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,7 +79,7 @@ def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.Monke
         handshake_limiter.admit(f"10.0.0.{number}", float(number))
         handshake_limiter.on_hello(f"10.0.1.{number}", float(number))
     assert (
-        len(handshake_limiter._stranger_budgets)
+        len(handshake_limiter._unknown_budgets)
         == len(handshake_limiter._last_seen_at)
         == len(handshake_limiter._refund_budgets)
         == 10
@@ -121,8 +121,8 @@ def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710",)
     address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     address_book.remove(1, OWN)  # Said in its name, perhaps by another.
-    assert address_book.addresses(1, MET_S) == ("10.0.0.1:7710",)
-    assert address_book.addresses(1, MET_S + 1) == ()
+    assert address_book.addresses(1, REDIAL_VERIFIED_S) == ("10.0.0.1:7710",)
+    assert address_book.addresses(1, REDIAL_VERIFIED_S + 1) == ()
 
 
 def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
@@ -137,7 +137,7 @@ def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
 
 
 def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hints_module, "UNMET_MAX", 3)
+    monkeypatch.setattr(hints_module, "UNVERIFIED_MAX", 3)
     address_book = AddressBook()
     address_book.on_reached(1, OWN, "10.0.0.1:7710", 0.0)
     dropped = [address_book.add(number, FALSE, ["6.6.6.6:1"]) for number in range(2, 10)]
@@ -153,13 +153,13 @@ def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: py
 def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refusals_module, "LINES_MAX", 3)
     lines: list[dict[str, Any]] = []
-    refusals = RefusalLog(lambda level, event, **fields: lines.append(fields))
+    refusals = RejectionLog(lambda level, event, **fields: lines.append(fields))
     for number in range(1000):
         refusals.record("10.0.0.1", "10.0.0.1:99", f"reason {number}", now=number / 100)
     assert [line["before"] for line in lines] == [0]
     for number in range(10):
         refusals.record(f"10.0.1.{number}", "", "", now=11.0)
     assert len(lines) == 3
-    refusals.record("10.0.0.1", "10.0.0.1:99", "again", now=LOGGED_S)
+    refusals.record("10.0.0.1", "10.0.0.1:99", "again", now=LOG_INTERVAL_S)
     assert lines[3:] == [{"address": "10.0.0.1:99", "reason": "again", "before": 999, "others": 8}]
     assert refusals.count == 1011

@@ -10,7 +10,7 @@ import pytest
 
 from taskd.errors import ConfigError
 from taskd.transport.dial_errors import DialCause
-from taskd.transport.keyring import KeyRing, Keys, Replaced, load_keys, parse_keys
+from taskd.transport.keyring import KeyRing, Keys, ReplacedKey, load_keys, parse_keys
 from taskd.transport.tls import SchedulerKey
 from tests.transport.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers
 
@@ -29,10 +29,10 @@ def both(left_s: float = 3600.0) -> Keys:
     [
         Keys(OLD),
         Keys(NEW, OLD, 2e9),
-        Keys(NEW, OLD, 2e9).of_workers(),
-        Keys(OLD).followed_by(NEW, None),
-        Keys(OLD).followed_by(NEW, None).of_workers(),
-        Keys(OLD, replaced=(Replaced("0" * 16), Replaced("f" * 16, b"x" * 32))).followed_by(NEW, 2e9),
+        Keys(NEW, OLD, 2e9).for_workers(),
+        Keys(OLD).rotated_to(NEW, None),
+        Keys(OLD).rotated_to(NEW, None).for_workers(),
+        Keys(OLD, replaced=(ReplacedKey("0" * 16), ReplacedKey("f" * 16, b"x" * 32))).rotated_to(NEW, 2e9),
     ],
 )
 def test_a_key_file_round_trips(tmp_path: Path, keys: Keys) -> None:
@@ -67,22 +67,22 @@ def test_an_invalid_key_file_is_refused(text: str, complaint: str) -> None:
 
 def test_the_previous_key_counts_until_its_time() -> None:
     keys = Keys(NEW, OLD, 1000.0)
-    assert keys.valid(999.9) == (NEW, OLD)
-    assert keys.valid(1000.0) == (NEW,)
+    assert keys.valid_keys(999.9) == (NEW, OLD)
+    assert keys.valid_keys(1000.0) == (NEW,)
 
 
 def test_a_file_knows_the_keys_before_it_and_keeps_none_of_them() -> None:
-    keys = Keys(OLD).followed_by(NEW, 2e9).without_previous()
+    keys = Keys(OLD).rotated_to(NEW, 2e9).without_previous()
     assert keys.lineage == (NEW.fingerprint, OLD.fingerprint)
-    assert keys.valid(0.0) == (NEW,)
+    assert keys.valid_keys(0.0) == (NEW,)
     assert OLD.text not in keys.text
     assert OLD.worker_key.text not in keys.text
     for _ in range(20):
-        keys = keys.followed_by(SchedulerKey.generate(), None)
+        keys = keys.rotated_to(SchedulerKey.generate(), None)
     assert len(keys.replaced) == 8
     assert all(key.signing_secret for key in keys.replaced)
-    assert not any(key.signing_secret for key in keys.of_workers().replaced)
-    assert keys.of_workers().lineage == keys.lineage
+    assert not any(key.signing_secret for key in keys.for_workers().replaced)
+    assert keys.for_workers().lineage == keys.lineage
     assert parse_keys(keys.text).lineage == keys.lineage
 
 
@@ -96,7 +96,7 @@ HEADS = {"old": Keys(OLD), "both": both(), "new": Keys(NEW)}
 @pytest.mark.parametrize("role", ["worker", "scheduler"])
 async def test_nodes_connect_only_if_they_share_a_key(peers: Peers, head_has: str, hand_has: str, role: str) -> None:
     head = await peers.start(1, "scheduler", key=HEADS[head_has])
-    keys = HEADS[hand_has] if role == "scheduler" else HEADS[hand_has].of_workers()
+    keys = HEADS[hand_has] if role == "scheduler" else HEADS[hand_has].for_workers()
     hand = await peers.start(2, role, key=keys, join=[head])
     if {head_has, hand_has} == {"old", "new"}:
         await hand.until(hand.refusals)
@@ -115,9 +115,9 @@ async def test_a_reload_drops_no_connection_and_the_end_of_the_grace_only_renews
     late = await peers.start(3, "worker", key=OLD.worker_key, join=[head])
     await head.until_peers(2, 3)
     keys = both(2.0)
-    assert head.mesh.rotation.change(keys)
-    assert not head.mesh.rotation.change(keys)
-    assert hand.mesh.rotation.change(keys.of_workers())
+    assert head.mesh.rotation.update_keys(keys)
+    assert not head.mesh.rotation.update_keys(keys)
+    assert hand.mesh.rotation.update_keys(keys.for_workers())
     assert head.downs() == hand.downs() == late.downs() == []
 
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 3)
@@ -134,12 +134,12 @@ async def test_a_reload_drops_no_connection_and_the_end_of_the_grace_only_renews
 async def test_a_key_of_another_cluster_is_not_taken_by_a_reload(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", key=OLD)
     with pytest.raises(ConfigError, match="another cluster"):
-        head.mesh.rotation.change(Keys(NEW))
+        head.mesh.rotation.update_keys(Keys(NEW))
     assert head.mesh.ring.fingerprints == (OLD.fingerprint,)
 
 
 @pytest.mark.parametrize(
-    "keys", [Keys(OLD).followed_by(NEW, None), both().without_previous(), Keys(NEW, OLD, time.time() - 1.0)],
+    "keys", [Keys(OLD).rotated_to(NEW, None), both().without_previous(), Keys(NEW, OLD, time.time() - 1.0)],
     ids=["without a grace", "with a grace that was ended", "with a grace that is over"],
 )  # fmt: skip
 async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, keys: Keys) -> None:
@@ -147,8 +147,8 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
     hand = await peers.start(2, "worker", key=OLD.worker_key, join=[head])
     thieves = [await peers.start(node_id, "worker", key=OLD.worker_key, join=[head]) for node_id in (3, 4)]
     await head.until_peers(2, 3, 4)
-    assert head.mesh.rotation.change(keys)
-    assert hand.mesh.rotation.change(keys.of_workers())
+    assert head.mesh.rotation.update_keys(keys)
+    assert hand.mesh.rotation.update_keys(keys.for_workers())
     for thief in thieves:
         await thief.until(lambda thief=thief: any("another cluster key" in text for text in thief.refusals()))
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 4)
@@ -156,7 +156,7 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
     assert head.secrets == [((NEW.signing_secret,), (OLD.signing_secret,))]
     assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
     with pytest.raises(ConfigError, match="another cluster"):
-        head.mesh.rotation.change(Keys(OLD))  # The file of before is none of ours any more.
+        head.mesh.rotation.update_keys(Keys(OLD))  # The file of before is none of ours any more.
 
 
 async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
@@ -169,7 +169,7 @@ async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
     (connection,) = head.mesh._connections()
     head.mesh._open_connections.clear()
     head.mesh._half_open[connection] = None
-    head.mesh.rotation.change(Keys(OLD).followed_by(NEW, None))
+    head.mesh.rotation.update_keys(Keys(OLD).rotated_to(NEW, None))
     await hand.until(lambda: any("another cluster key" in text for text in hand.refusals()))
     await hand.mesh.stop("over")
 
@@ -196,7 +196,7 @@ async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
     with pytest.raises(Exception, match="expired cluster key"):
         ring.credentials_of(context)
     assert ring.signing_secrets == ((NEW.signing_secret,), (OLD.signing_secret,))
-    assert ring.ends_in_s is None
+    assert ring.previous_expires_in_s is None
     async with asyncio.timeout(WAIT_S):
         await head.mesh.stop("over")
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from taskd.core.events import Collided, PeerDown, PeerUp, Received, VersionRefused
+from taskd.core.events import NodeIdCollided, PeerDown, PeerUp, Received, VersionRejected
 from taskd.errors import ConfigError
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
@@ -24,11 +24,11 @@ from taskd.protocol.versions import VersionRefusal
 from taskd.transport import address_book as hints_module
 from taskd.transport import connection as connection_module
 from taskd.transport import handshake_limits as gate_module
-from taskd.transport.connection import BANNER, STEP_S, Connection
-from taskd.transport.dial_errors import REMEMBERED_S, DialCause
+from taskd.transport.connection import BANNER, PROCESSING_BUDGET_S, Connection
+from taskd.transport.dial_errors import DIAL_ERROR_TTL_S, DialCause
 from taskd.transport.dialing import Dialer, split_address
 from taskd.transport.peer_exchange import _may_dial
-from taskd.transport.tls import Authority, Credentials, _derive
+from taskd.transport.tls import Authority, Credentials, _derive_secret
 from taskd.util.system.linux import memfd_create
 from tests.transport.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers, until
 
@@ -162,7 +162,7 @@ def test_a_burst_of_messages_is_handled_in_several_turns(monkeypatch: pytest.Mon
     def work(node: Node, event: PeerUp | PeerDown | Received) -> None:
         if isinstance(event, Received):
             busy.append(turn)
-            time.sleep(2 * STEP_S)
+            time.sleep(2 * PROCESSING_BUDGET_S)
         told(node, event)
 
     async def run() -> None:
@@ -312,7 +312,7 @@ async def test_a_copied_disk_that_runs_twice_is_recognised(peers: Peers) -> None
     first = await peers.start(2, "worker", key=KEY.worker_key, join=[head], store_id=store_id)
     await head.until_peers(2)
     copy = await peers.start(2, "worker", key=KEY.worker_key, join=[head], store_id=store_id)
-    await copy.until(lambda: any(isinstance(event, Collided) and event.is_copy for event in copy.events))
+    await copy.until(lambda: any(isinstance(event, NodeIdCollided) and event.is_clone for event in copy.events))
     assert "a copy of the disk of node 2 is already running at 127.0.0.1" in copy.downs()[-1].reason
     assert [text for level, text, _ in head.lines if level == "error"] == ["a copy of a node's disk is also running"]
     assert head.downs() == first.downs() == []
@@ -323,12 +323,12 @@ async def test_two_copies_of_one_scheduler_recognise_each_other(peers: Peers) ->
     store_id = os.urandom(16)
     first = await peers.start(1, "scheduler", store_id=store_id)
     copy = await peers.start(1, "scheduler", store_id=store_id)
-    copy.mesh.add_twin([first.address])
+    copy.mesh.add_duplicate_node([first.address])
     for node in (first, copy):
         await node.until(lambda node=node: node.events)
         (event,) = node.events
-        assert isinstance(event, Collided)
-        assert event.is_copy
+        assert isinstance(event, NodeIdCollided)
+        assert event.is_clone
         assert "a copy of this node's disk is already running" in event.text(1)
 
 
@@ -363,13 +363,15 @@ async def test_another_version_is_refused_with_the_reason(peers: Peers, version:
     info = msg.NodeInfo(66, "odd", ("worker",), os.urandom(16), 66, "9.9")
     made = await Stranger.tls(head, Credentials(KEY.worker_key, info).client)
     made.say(encode(msg.Hello(version, "home", info)))
-    made.say(encode(VersionRefusal(version, "9.9", "home", "odd", leads=True, may_lead=True)))
+    made.say(encode(VersionRefusal(version, "9.9", "home", "odd", is_leader=True, may_lead=True)))
     assert encode(VersionRefusal(msg.PROTOCOL_VERSION, "1.0", "home", "node1", False, False)) in await made.end()
     (reason,) = head.refusals()
     assert f"version {version}" in reason
     assert "upgrade taskd" in reason
     is_newer = version > msg.PROTOCOL_VERSION
-    assert head.events == [VersionRefused(66, "odd", is_scheduler=False, is_newer=is_newer, leads=True, may_lead=True)]
+    assert head.events == [
+        VersionRejected(66, "odd", is_scheduler=False, is_newer=is_newer, is_leader=True, may_lead=True)
+    ]
     (problem,) = head.mesh.problems()
     assert problem.text.startswith("cannot work with odd: taskd 9.9")
     assert "taskd node upgrade" in problem.advice
@@ -484,7 +486,7 @@ async def test_a_peer_without_tls_is_refused(peers: Peers, data: bytes) -> None:
 
 async def test_a_worker_key_does_not_make_a_scheduler(peers: Peers) -> None:
     """Somebody with a worker's key listens and shows a certificate that says scheduler: nobody believes it."""
-    authority = Authority(_derive(KEY.worker_key.secret, b"worker authority"), "worker")
+    authority = Authority(_derive_secret(KEY.worker_key.secret, b"worker authority"), "worker")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     descriptor = memfd_create("certificate")
     os.write(descriptor, authority.issue(f"taskd://{KEY.fingerprint}/scheduler/9"))
@@ -506,17 +508,17 @@ async def test_a_worker_key_does_not_make_a_scheduler(peers: Peers) -> None:
 async def test_a_scheduler_of_another_cluster_is_forgotten_when_it_is_no_longer_announced(peers: Peers) -> None:
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     before = time.monotonic()
-    hand.mesh.add_stranger("10.0.0.9")
-    assert hand.mesh.dial_errors.sentences(before) == ["10.0.0.9 runs a scheduler with another cluster key"]
+    hand.mesh.add_foreign_node("10.0.0.9")
+    assert hand.mesh.dial_errors.messages(before) == ["10.0.0.9 runs a scheduler with another cluster key"]
     assert hand.mesh.dial_errors.causes(before) == {DialCause.KEY}
-    assert hand.mesh.dial_errors.sentences(time.monotonic() + REMEMBERED_S) == []
+    assert hand.mesh.dial_errors.messages(time.monotonic() + DIAL_ERROR_TTL_S) == []
 
 
 async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     info = msg.NodeInfo(9, "false", ("worker",), bytes(16), 1, "1.0")
     context = Credentials(KEY.worker_key, info).client
-    authority = Authority(_derive(KEY.worker_key.secret, b"worker authority"), "worker")
+    authority = Authority(_derive_secret(KEY.worker_key.secret, b"worker authority"), "worker")
     descriptor = memfd_create("certificate")
     os.write(descriptor, authority.issue(f"taskd://{KEY.fingerprint}/scheduler/9"))
     context.load_cert_chain(f"/proc/self/fd/{descriptor}")
@@ -532,13 +534,13 @@ async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: 
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     injected = encode(msg.Hello(msg.PROTOCOL_VERSION, "home", head.info)) + encode(msg.Registered(TERM))
-    connection = Connection(hand.mesh, is_dialled=True)
+    connection = Connection(hand.mesh, is_outbound=True)
     await asyncio.get_running_loop().create_connection(lambda: connection, "127.0.0.1", head.mesh.port)
     securing = asyncio.create_task(connection.secure())
     connection.data_received(BANNER + KEY.fingerprint.encode() + b"\n")
     connection.data_received(injected)  # In the same turn of the loop, before TLS has begun.
     await securing
-    assert connection.ended.done()
+    assert connection.closed.done()
     assert hand.refusals() == ["sent unexpected data before the TLS handshake"]
     assert hand.events == head.events == []
 
@@ -646,7 +648,7 @@ async def test_a_refusal_is_logged_once(peers: Peers) -> None:
         stranger.say(b"\x00" * 500)
         await stranger.end()
         stranger.close()
-    await until(lambda: head.mesh.refusals.count == 5)
+    await until(lambda: head.mesh.rejections.count == 5)
     assert len(head.refusals()) == 1
 
 
@@ -676,7 +678,7 @@ async def test_stopping_closes_strangers_too(peers: Peers) -> None:
 
 
 async def test_hints_are_bounded(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hints_module, "UNMET_MAX", 2)
+    monkeypatch.setattr(hints_module, "UNVERIFIED_MAX", 2)
     hand = await peers.start(9, "worker", key=KEY.worker_key)
     before = len(asyncio.all_tasks())
     for node_id in range(1, 6):

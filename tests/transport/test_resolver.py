@@ -45,13 +45,13 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 async def test_a_slow_look_up_is_named_is_not_repeated_and_leads_to_the_scheduler(
     peers: Peers, names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "WAIT_S", 0.05)
+    monkeypatch.setattr(resolver, "LOOKUP_TIMEOUT_S", 0.05)
     head = await peers.start(1, "scheduler")
     address = f"{NAME}:{head.mesh.port}"
     hand = await peers.start(2, "worker", join=[SimpleNamespace(address=address)])
     errors = hand.mesh.dial_errors
-    await until(lambda: errors.sentences(time.monotonic()))
-    assert errors.sentences(time.monotonic()) == [
+    await until(lambda: errors.messages(time.monotonic()))
+    assert errors.messages(time.monotonic()) == [
         f"{address} cannot be resolved (no name server responded within 0.05 s)"
     ]
     with pytest.raises(resolver.NotResolved):
@@ -74,7 +74,7 @@ async def test_the_look_up_does_not_use_the_time_for_connecting(
 
 
 async def test_an_answer_that_came_too_late_is_used_once(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "WAIT_S", 0.01)
+    monkeypatch.setattr(resolver, "LOOKUP_TIMEOUT_S", 0.01)
     asking = resolver.Resolver()
     with pytest.raises(resolver.NotResolved):
         await asking.addresses(NAME)
@@ -92,4 +92,4 @@ async def test_an_unknown_name_is_not_a_closed_port(peers: Peers, names: NameSer
     errors = hand.mesh.dial_errors
     await until(lambda: errors.causes(time.monotonic()))
     assert errors.causes(time.monotonic()) == {DialCause.NO_ADDRESS}
-    assert errors.sentences(time.monotonic()) == ["typo:7710 cannot be resolved (Name or service not known)"]
+    assert errors.messages(time.monotonic()) == ["typo:7710 cannot be resolved (Name or service not known)"]

@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 from taskd.errors import ConfigError, Refused
 from taskd.protocol.messages import NodeInfo
 from taskd.transport.keyring import Keys, load_keys
-from taskd.transport.tls import Authority, Credentials, Key, SchedulerKey, WorkerKey, _derive, parse_key
+from taskd.transport.tls import Authority, Credentials, Key, SchedulerKey, WorkerKey, _derive_secret, parse_key
 
 KEY = SchedulerKey(bytes(range(32)))
 SCHEDULER = NodeInfo(1, "head", ("scheduler",), b"s" * 16, 1, "1.0")
@@ -27,7 +27,7 @@ BOTH = NodeInfo(3, "both", ("scheduler", "worker"), b"b" * 16, 3, "1.0")
 
 def worker_authority(key: WorkerKey) -> Authority:
     """What every machine with a worker key can make."""
-    return Authority(_derive(key.secret, b"worker authority"), "worker")
+    return Authority(_derive_secret(key.secret, b"worker authority"), "worker")
 
 
 def der(pem: bytes) -> bytes:
@@ -57,7 +57,7 @@ def test_two_clusters_share_nothing() -> None:
 
 def test_the_worker_key_does_not_hold_the_secret() -> None:
     assert KEY.secret not in KEY.worker_key.secret + KEY.worker_key.scheduler_certificate
-    assert _derive(KEY.secret, b"scheduler authority") not in KEY.worker_key.secret
+    assert _derive_secret(KEY.secret, b"scheduler authority") not in KEY.worker_key.secret
 
 
 @pytest.mark.parametrize(

@@ -6,14 +6,22 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer
-from taskd.api.directories import AttemptPlace, places_of, states_of
-from taskd.api.selection import ROWS_AT_ONCE, find_own_row, scan_rows
+from taskd.api.bodies import json_response
+from taskd.api.directories import AttemptDirectory, attempt_directories, query_directory_states
+from taskd.api.selection import ROW_BATCH_SIZE, find_modifiable_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.stored_files import deletion_among, final_deletions
+from taskd.api.stored_files import latest_deletion, permanent_deletions
 from taskd.core.tasks.archives import inherited_states
 from taskd.core.tasks.checkpoints import resume_state, task_of_fence
-from taskd.core.tasks.spec import KeptCopy, Outcome, ResumeState, TaskSpec, decode_record, decode_report, decode_spec
+from taskd.core.tasks.spec import (
+    Outcome,
+    ResumeState,
+    SavedSnapshot,
+    TaskSpec,
+    decode_record,
+    decode_report,
+    decode_spec,
+)
 from taskd.files.directory_query import DirectoryId
 from taskd.schema.tasks import Checkpoint, SnapshotView, UsedDirectoryView
 from taskd.store.base import Query
@@ -21,25 +29,25 @@ from taskd.store.base import Query
 
 async def checkpoint(request: ApiRequest, service: Service) -> ApiResponse:
     """The snapshots and directories that a task's next attempt can start from."""
-    row = await find_own_row(request, service)
+    row = await find_modifiable_row(request, service)
     spec = decode_spec(row.spec)
     state = resume_state(row.id, spec, decode_record(row.record)) if spec.resumes else ResumeState(row.id)
-    return answer(
+    return json_response(
         Checkpoint(
             chain=state.chain.hex(),
-            snapshots=list(map(_copy_view, state.copies)),
+            snapshots=list(map(_snapshot_view, state.snapshots)),
             directories=[
-                UsedDirectoryView(it.fence, it.copied_utc, it.is_lost, it.is_repaired) for it in state.directories
+                UsedDirectoryView(it.fence, it.snapshotted_utc, it.is_lost, it.is_repaired) for it in state.directories
             ],
-            fallback=_copy_view(state.fallback) if state.fallback is not None else None,
-            snapshot_pending=bool(state.only_on),
+            fallback=_snapshot_view(state.fallback) if state.fallback is not None else None,
+            snapshot_pending=bool(state.required_worker),
         )
     )
 
 
-def _copy_view(kept: KeptCopy) -> SnapshotView:
-    copy = kept.copy
-    return SnapshotView(copy.index, copy.packs, copy.size_bytes, copy.taken_utc, copy.is_final)
+def _snapshot_view(kept: SavedSnapshot) -> SnapshotView:
+    snapshot = kept.snapshot
+    return SnapshotView(snapshot.index, snapshot.packs, snapshot.size_bytes, snapshot.taken_utc, snapshot.is_final)
 
 
 async def find_repairs(owners: Iterable[str], since_utc: float, service: Service) -> dict[str, int]:
@@ -50,18 +58,18 @@ async def find_repairs(owners: Iterable[str], since_utc: float, service: Service
     """
     repaired = {}
     async for row in scan_rows(
-        Query(types=("command",), owners=tuple(owners), ended_after_utc=since_utc), service.tasks
+        Query(types=("command",), owners=tuple(owners), finished_after_utc=since_utc), service.tasks
     ):
         if b"exec_of" not in row.spec or decode_spec(row.spec).exec_of is None:  # The first check is much faster.
             continue
-        for _, attempt, directory in places_of(row):
+        for _, attempt, directory in attempt_directories(row):
             has_started = attempt.outcome is not Outcome.SPAWN_FAILED
-            if has_started and not decode_report(attempt.report).has_changed_no_file:
+            if has_started and not decode_report(attempt.report).has_no_file_changes:
                 repaired[directory.fence] = attempt.worker
     return repaired
 
 
-async def without_deleted_copies(
+async def without_deleted_snapshots(
     states: dict[bytes, ResumeState], origins: Mapping[bytes, str], service: Service
 ) -> dict[bytes, ResumeState]:
     """Adjust the resume states of finished tasks for snapshots that the file store deleted.
@@ -71,50 +79,56 @@ async def without_deleted_copies(
     scheduler may still have the snapshot. A missing snapshot with no recorded deletion is ignored.
     """
     newest_archives = {
-        task_id: set(state.newest.copy.archives) for task_id, state in states.items() if state.newest is not None
+        task_id: set(state.newest.snapshot.archives) for task_id, state in states.items() if state.newest is not None
     }
     absent = await service.node.absent_archives(set[str]().union(*newest_archives.values()))
-    with_deleted_copy = {
-        task_id for task_id, names in newest_archives.items() if deletion_among(names, absent) is not None
+    with_deleted_snapshot = {
+        task_id for task_id, names in newest_archives.items() if latest_deletion(names, absent) is not None
     }
-    deleted_everywhere = final_deletions(absent, service)
-    with_lost_copy = {
-        task_id for task_id in with_deleted_copy if any(name in deleted_everywhere for name in newest_archives[task_id])
+    deleted_everywhere = permanent_deletions(absent, service)
+    with_lost_snapshot = {
+        task_id
+        for task_id in with_deleted_snapshot
+        if any(name in deleted_everywhere for name in newest_archives[task_id])
     }
-    usable = {task_id: state for task_id, state in states.items() if task_id not in with_lost_copy}
-    last_places = await _last_places({task_id: states[task_id] for task_id in with_deleted_copy}, service)
-    directory_states = await states_of(
-        {place.directory: place.attempt.worker for place in last_places.values()}, service
+    usable = {task_id: state for task_id, state in states.items() if task_id not in with_lost_snapshot}
+    last_attempts = await _last_attempts({task_id: states[task_id] for task_id in with_deleted_snapshot}, service)
+    directory_states = await query_directory_states(
+        {location.directory: location.attempt.worker for location in last_attempts.values()}, service
     )
-    for task_id, place in last_places.items():
-        may_enter = place.directory.origin == origins[task_id]
-        if may_enter and directory_states[place.directory] != "gone":
+    for task_id, location in last_attempts.items():
+        may_enter = location.directory.origin == origins[task_id]
+        if may_enter and directory_states[location.directory] != "gone":
             usable[task_id] = replace(
-                states[task_id], newest=None, while_running=(), fallback=None, only_on=place.attempt.worker
+                states[task_id], newest=None, while_running=(), fallback=None, required_worker=location.attempt.worker
             )
     return usable
 
 
-async def _last_places(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptPlace]:
+async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptDirectory]:
     """Map each state's task ID to the last attempt that ran in its directory, if that attempt is still on record.
 
     The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
     task_ids = list(set(map(task_of_fence, fences)))
-    started: dict[str, AttemptPlace] = {}  # by fencing token
-    for start in range(0, len(task_ids), ROWS_AT_ONCE):
-        for row in await service.tasks.rows(task_ids[start : start + ROWS_AT_ONCE]):
-            started |= {place.directory.fence: place for place in places_of(row) if place.attempt.origin is not None}
-    last_places = {}
+    started: dict[str, AttemptDirectory] = {}  # by fencing token
+    for start in range(0, len(task_ids), ROW_BATCH_SIZE):
+        for row in await service.tasks.rows(task_ids[start : start + ROW_BATCH_SIZE]):
+            started |= {
+                location.directory.fence: location
+                for location in attempt_directories(row)
+                if location.attempt.origin is not None
+            }
+    last_attempts = {}
     for task_id, state in states.items():
         for directory in state.directories:  # oldest first
             if directory.fence in started:
-                last_places[task_id] = started[directory.fence]
-    return last_places
+                last_attempts[task_id] = started[directory.fence]
+    return last_attempts
 
 
-async def protect_only_states(retries: Iterable[TaskSpec], service: Service) -> None:
+async def protect_resume_directories(retries: Iterable[TaskSpec], service: Service) -> None:
     """Tell workers to keep the directories that hold the only state of these retries, or a state that they abandon.
 
     A worker does not know about retries queued at the leader, or that a directory's snapshot was deleted.
@@ -122,6 +136,6 @@ async def protect_only_states(retries: Iterable[TaskSpec], service: Service) -> 
     workers = {}  # by directory
     for spec in retries:
         for state in inherited_states(spec):
-            if worker := state.only_on or state.displaced_on:
+            if worker := state.required_worker or state.displaced_worker:
                 workers[DirectoryId(spec.owner, spec.origin, state.chain.hex())] = worker
-    await states_of(workers, service, protects=True)
+    await query_directory_states(workers, service, should_protect=True)

@@ -9,12 +9,12 @@ from contextlib import aclosing
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode
-from taskd.api.directories import places_of, states_of, why_origin_forbidden
-from taskd.api.selection import find_owners, find_states, scan_rows, selected
-from taskd.api.service import ApiRequest, ApiResponse, CleanOrder, Service
+from taskd.api.bodies import decode, json_response
+from taskd.api.directories import attempt_directories, origin_forbidden_reason, query_directory_states
+from taskd.api.selection import find_owners, find_states, scan_rows, select_tasks
+from taskd.api.service import ApiRequest, ApiResponse, CleanRequest, Service
 from taskd.api.sweeps import Sweeps
-from taskd.core.tasks.archives import inherited_states, names_in
+from taskd.core.tasks.archives import find_archive_names, inherited_states
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import (
     FINAL,
@@ -44,7 +44,7 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     Files that other tasks need are kept. A sweep includes all its tasks and retries.
     """
     selection = decode(_selection, request.body)
-    files = _FilesOfTasks()
+    files = _CleanupTargets()
     async for row in _finished_tasks(selection, request, service):
         files.add(row)
     order = files.order
@@ -52,7 +52,9 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     order.owners.update(order.idle_owners)
     needed = await _needed_directories(order.owners, service)
     unneeded = {directory: worker for directory, worker in files.directories.items() if directory.fence not in needed}
-    states = dict.fromkeys(files.directories, "in_use") | await states_of(unneeded, service, removes=True)
+    states = dict.fromkeys(files.directories, "in_use") | await query_directory_states(
+        unneeded, service, should_remove=True
+    )
     archives = await service.node.clean_archives(order)
     counts = Counter(states.values())
     unreachable_workers = {
@@ -61,41 +63,44 @@ async def clean(request: ApiRequest, service: Service) -> ApiResponse:
     cleaned = Cleaned(
         directories=counts["kept"],
         stored_bytes=archives.deleted_bytes,
-        in_use=counts["in_use"] + len((archives.staying & order.archives.keys()) - files.sent),
+        in_use=counts["in_use"] + len((archives.remaining & order.archives.keys()) - files.input_archives),
         unreachable=sorted(map(service.cluster.node_name, unreachable_workers), key=natural_key),
-        shared_inputs=len(archives.staying & files.sent),
+        shared_inputs=len(archives.remaining & files.input_archives),
         inline_files=files.inline_count,
         cached_on=sorted(map(service.cluster.node_name, files.caching_workers), key=natural_key),
     )
-    what = f"{cleaned.directories} directories, and {cleaned.stored_bytes} bytes of stored files"
-    return answer(cleaned, did=f"deleted {what} of {short_list(sorted(order.owners), OWNERS_LOGGED_MAX) or 'nobody'}")
+    description = f"{cleaned.directories} directories, and {cleaned.stored_bytes} bytes of stored files"
+    return json_response(
+        cleaned,
+        audit_note=f"deleted {description} of {short_list(sorted(order.owners), OWNERS_LOGGED_MAX) or 'nobody'}",
+    )
 
 
-class _FilesOfTasks:
+class _CleanupTargets:
     """Collects the archives and directories of finished tasks."""
 
     def __init__(self) -> None:
-        self.order = CleanOrder()
+        self.order = CleanRequest()
         self.directories: dict[DirectoryId, int] = {}  # values are worker node IDs
-        self.sent: set[str] = set()  # a subset of those in `order`
+        self.input_archives: set[str] = set()  # a subset of those in `order`
         self.inline_count = 0
         self.caching_workers: set[int] = set()
 
     def add(self, row: TaskRow) -> None:
         """Mark a task's archives and directories for deletion, and count the files that cannot be deleted."""
         self.order.owners.add(row.owner)
-        for name in names_in(row.spec, row.record):
+        for name in find_archive_names(row.spec, row.record):
             self.order.tasks.add(row.id)
             self.order.archives[name] = max(row.finished_s, self.order.archives.get(name, 0.0))
         if sent := sent_archives(decode_spec(row.spec)):
-            self.sent.update(sent)
+            self.input_archives.update(sent)
             self.caching_workers.update(attempt.worker for attempt in decode_record(row.record).attempts)
-        for place in places_of(row):
-            report = decode_report(place.attempt.report)
+        for location in attempt_directories(row):
+            report = decode_report(location.attempt.report)
             # An exec task only borrows its directory. A successful attempt that left no files keeps no directory.
-            is_own = place.directory.fence == place.attempt.key(row.id).fence
-            if is_own and (report.left is not None or place.attempt.outcome is not Outcome.OK):
-                self.directories[place.directory] = place.attempt.worker
+            owns_directory = location.directory.fence == location.attempt.key(row.id).fence
+            if owns_directory and (report.leftover is not None or location.attempt.outcome is not Outcome.OK):
+                self.directories[location.directory] = location.attempt.worker
             if report.files is not None and report.files.data is not None:
                 self.inline_count += report.files.count
 
@@ -108,13 +113,13 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
     """
     sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}
-    async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
+    async with aclosing(select_tasks(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
         async for rows in batches:
             for row in rows:
-                if why := why_origin_forbidden(row, request):
-                    raise Forbidden(why)
+                if reason := origin_forbidden_reason(row, request):
+                    raise Forbidden(reason)
                 if is_array(row.id):
-                    arrays |= dict.fromkeys(part.id for part in (await sweeps.of(row.id)).parts)
+                    arrays |= dict.fromkeys(array_run.id for array_run in (await sweeps.of_array(row.id)).arrays)
                 elif row.state in FINAL:
                     yield row
                 else:
@@ -125,10 +130,10 @@ async def _finished_tasks(selection: Selection, request: ApiRequest, service: Se
         return
     for array in arrays:
         async for row in scan_rows(Query(states=tuple(states), array=array), service.tasks):
-            if not why_origin_forbidden(row, request):
+            if not origin_forbidden_reason(row, request):
                 yield row
         for row in await service.tasks.rows([array]):
-            if row.state in FINAL and states == FINAL and not why_origin_forbidden(row, request):
+            if row.state in FINAL and states == FINAL and not origin_forbidden_reason(row, request):
                 yield row
 
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode, encode
-from taskd.api.parameters import Flag, Words
+from taskd.api.bodies import decode, encode, json_response
+from taskd.api.parameters import Flag, ListParameter
 from taskd.api.selection import find_ids
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.streams import EVENTS_TYPE, server_sent
+from taskd.api.streams import EVENTS_TYPE, server_sent_events
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TaskdError
 from taskd.schema.cluster import (
     EVENT_KINDS,
@@ -41,10 +41,10 @@ LEADER_CHANGED = "leader.changed"
 EXECUTOR_ID = re.compile("[0-9a-f]{32}")
 
 OWN = Flag("own", "Return this node's local view without querying the leader")
-KIND = Words("kind", "Event kinds or their prefixes: task, task.failed, node, leader, problem")
-TASK = Words("task", "Only events for these tasks")
+KIND = ListParameter("kind", "Event kinds or their prefixes: task, task.failed, node, leader, problem")
+TASK = ListParameter("task", "Only events for these tasks")
 
-_read_view = msgspec.json.Decoder(ClusterView).decode
+_decode_view = msgspec.json.Decoder(ClusterView).decode
 _drain_request = msgspec.json.Decoder(DrainRequest)
 _pause_request = msgspec.json.Decoder(PauseRequest)
 _INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
@@ -55,12 +55,12 @@ _INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 async def nodes(request: ApiRequest, service: Service) -> ApiResponse:
     """All nodes, including offline ones."""
-    return answer(Nodes(_nodes_with_tasks(service)))
+    return json_response(Nodes(_nodes_with_tasks(service)))
 
 
 async def node(request: ApiRequest, service: Service) -> ApiResponse:
     """One node, by ID or name."""
-    return answer(_find_node(request.argument, service))
+    return json_response(_find_node(request.argument, service))
 
 
 async def drain(request: ApiRequest, service: Service) -> ApiResponse:
@@ -68,14 +68,14 @@ async def drain(request: ApiRequest, service: Service) -> ApiResponse:
     view = _find_worker(request, service)
     reason = decode(_drain_request, request.body).reason if request.body else ""
     await service.cluster.drain(view.node_id, reason)
-    return answer(_find_node(str(view.node_id), service), did=f"drained {view.name}")
+    return json_response(_find_node(str(view.node_id), service), audit_note=f"drained {view.name}")
 
 
 async def resume(request: ApiRequest, service: Service) -> ApiResponse:
     """Return a drained node to service."""
     view = _find_worker(request, service)
     await service.cluster.drain(view.node_id, None)
-    return answer(_find_node(str(view.node_id), service), did=f"resumed {view.name}")
+    return json_response(_find_node(str(view.node_id), service), audit_note=f"resumed {view.name}")
 
 
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
@@ -85,10 +85,10 @@ async def forget(request: ApiRequest, service: Service) -> ApiResponse:
     views.sort(key=lambda view: "worker" not in view.roles)
     for view in views:
         await service.cluster.forget(view.node_id)
-    return answer(views[0], did=f"forgot {views[0].name}: {_ids_text(views)}")
+    return json_response(views[0], audit_note=f"forgot {views[0].name}: {_format_node_ids(views)}")
 
 
-def _ids_text(views: list[NodeView]) -> str:
+def _format_node_ids(views: list[NodeView]) -> str:
     return ", ".join(f"{view.node_id} ({'+'.join(view.roles)})" for view in views)
 
 
@@ -122,7 +122,9 @@ def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], b
     """Like `_find_nodes`, but for exactly one node. Raises NotFound, Ambiguous."""
     found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
-        raise Ambiguous(f"several nodes are named {text}; specify one of their IDs: {_ids_text(found)}", field="id")
+        raise Ambiguous(
+            f"several nodes are named {text}; specify one of their IDs: {_format_node_ids(found)}", field="id"
+        )
     return found[0]
 
 
@@ -133,7 +135,7 @@ async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
     """The cluster as the leader sees it, or as this node sees it if the leader cannot be reached."""
     view = await _cluster_view(request, service)
     problems = visible_problems(view.problems, request.caller.user, is_admin=request.caller.is_admin)
-    return answer(replace(view, problems=problems))
+    return json_response(replace(view, problems=problems))
 
 
 async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
@@ -141,39 +143,39 @@ async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
 
     Falls back to the local view. If the leader does not respond, that is added as a problem.
     """
-    own = service.node.status()
-    if OWN.read(request.query) or own.leader is None or own.by_leader:
-        return own
-    ask = ApiRequest("GET", "/v1/cluster", {OWN.name: "1"}, request.caller)
+    local_view = service.node.status()
+    if OWN.read(request.query) or local_view.leader is None or local_view.by_leader:
+        return local_view
+    leader_request = ApiRequest("GET", "/v1/cluster", {OWN.name: "1"}, request.caller)
     try:
         async with asyncio.timeout(LEADER_TIMEOUT_S):
-            response = await service.node.relay(ask)
-        leader_view = _read_view(response.body)
+            response = await service.node.relay(leader_request)
+        leader_view = _decode_view(response.body)
         if leader_view.by_leader:
             return replace(
                 leader_view,
-                node_id=own.node_id,
-                name=own.name,
-                roles=own.roles,
-                version=own.version,
-                state_dir=own.state_dir,
-                supervisor=own.supervisor,
-                read=tuple(dict.fromkeys(leader_view.read + own.read)),
-                moved_ports=leader_view.moved_ports + own.moved_ports,
+                node_id=local_view.node_id,
+                name=local_view.name,
+                roles=local_view.roles,
+                version=local_view.version,
+                state_dir=local_view.state_dir,
+                supervisor=local_view.supervisor,
+                read=tuple(dict.fromkeys(leader_view.read + local_view.read)),
+                moved_ports=leader_view.moved_ports + local_view.moved_ports,
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # Fall back to the local view: the status matters most when something is broken.
-    own = service.node.status()
-    if own.leader is None or own.by_leader:
-        return own
-    text = f"the leader, {own.leader_name}, is not responding"
-    silent = ProblemView(NO_LEADER, None, "", service.node.now_utc(), text, "see the logs of both daemons")
-    return own.with_problems([silent, *own.problems])
+    local_view = service.node.status()
+    if local_view.leader is None or local_view.by_leader:
+        return local_view
+    text = f"the leader, {local_view.leader_name}, is not responding"
+    no_leader_problem = ProblemView(NO_LEADER, None, "", service.node.now_utc(), text, "see the logs of both daemons")
+    return local_view.with_problems([no_leader_problem, *local_view.problems])
 
 
 async def handlers(request: ApiRequest, service: Service) -> ApiResponse:
     """The handler types, with the schemas of their params."""
-    return answer(Handlers(service.cluster.handlers()))
+    return json_response(Handlers(service.cluster.handlers()))
 
 
 async def events(request: ApiRequest, service: Service) -> ApiResponse:
@@ -185,13 +187,13 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
                 f"{kind!r} is not an event kind or a prefix of one: {', '.join(EVENT_KINDS)}", field=KIND.name
             )
     tasks = frozenset(await find_ids(TASK.read(request.query), request, service))
-    stream = server_sent(
+    stream = server_sent_events(
         service.tasks.events(EventFilter(kinds, tasks)), lambda events: b"".join(map(_server_sent_event, events))
     )
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
-def leader_changed(request: ApiRequest, leader: int, epoch: int, at_utc: float) -> bytes:
+def encode_leader_changed_event(request: ApiRequest, leader: int, epoch: int, at_utc: float) -> bytes:
     """Encode a `leader.changed` event for this request. Return b"" if the request's filters exclude it."""
     kinds = KIND.read(request.query)
     if TASK.read(request.query) or (kinds and not LEADER_CHANGED.startswith(kinds)):
@@ -208,23 +210,25 @@ def _server_sent_event(event: EventView) -> bytes:
 
 async def health(request: ApiRequest, service: Service) -> ApiResponse:
     """Whether the daemon is responding."""
-    return answer(Health())
+    return json_response(Health())
 
 
 async def ready(request: ApiRequest, service: Service) -> ApiResponse:
     """Whether this node can serve requests now: 200, or 503 with the reason."""
-    own = service.node.ready()
-    if own.ready:
+    readiness = service.node.ready()
+    if readiness.ready:
         view = await _cluster_view(request, service)
-        why = view.reason if view.health == "down" else view.refuses
-        own = Ready(not why, why)
-    return answer(own, 200 if own.ready else 503)
+        reason = view.reason if view.health == "down" else view.refuses
+        readiness = Ready(not reason, reason)
+    return json_response(readiness, 200 if readiness.ready else 503)
 
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and respond once the new handlers accept calls."""
     reloaded = await service.node.reload()
-    return answer(reloaded, did="requested a reload, which had errors" if reloaded.errors else "reloaded the daemon")
+    return json_response(
+        reloaded, audit_note="requested a reload, which had errors" if reloaded.errors else "reloaded the daemon"
+    )
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:
@@ -247,15 +251,15 @@ def _check_may_pause(request: ApiRequest) -> None:
         )
 
 
-async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest | None) -> ApiResponse:
-    own = await service.node.set_pause(request.caller.user, wanted)
-    if wanted is None:
-        did = "resumed"
-    elif wanted.stop:
-        did = "paused and stopped"
+async def _set_pause(request: ApiRequest, service: Service, pause_request: PauseRequest | None) -> ApiResponse:
+    view = await service.node.set_pause(request.caller.user, pause_request)
+    if pause_request is None:
+        action = "resumed"
+    elif pause_request.stop:
+        action = "paused and stopped"
     else:
-        did = "paused"
-    return answer(own, did=f"{did} {own.name}")
+        action = "paused"
+    return json_response(view, audit_note=f"{action} {view.name}")
 
 
 async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
@@ -273,12 +277,12 @@ async def metrics(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def backup(request: ApiRequest, service: Service) -> ApiResponse:
     """A consistent backup of the scheduler's data."""
-    return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), did="downloaded a backup")
+    return ApiResponse(content_type=TAR_TYPE, stream=service.node.backup(), audit_note="downloaded a backup")
 
 
 async def root(request: ApiRequest, service: Service) -> ApiResponse:
     """The paths of the main parts of the API."""
-    return answer(_INDEX)
+    return json_response(_INDEX)
 
 
 def _nodes_with_tasks(service: Service) -> list[NodeView]:

@@ -10,34 +10,34 @@ from typing import NamedTuple
 
 import msgspec
 
-from taskd.api.bodies import LINES, encode_lines
-from taskd.api.copied_output import copied_stream
-from taskd.api.directories import why_output_forbidden
+from taskd.api.bodies import NDJSON, encode_lines
+from taskd.api.directories import output_forbidden_reason
 from taskd.api.endpoints.output import recorded_tail
-from taskd.api.endpoints.results import entry_pages, find_selection
-from taskd.api.parameters import WholeNumber
+from taskd.api.endpoints.results import array_task_pages, find_selection
+from taskd.api.parameters import IntegerParameter
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.snapshot_output import read_snapshot_stream
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_of
 from taskd.api.visibility import check_visible
-from taskd.core.tasks.arrays import is_entry, number_of
+from taskd.core.tasks.arrays import array_index_of, is_array_task
 from taskd.core.tasks.retry import without_duplicates
 from taskd.core.tasks.spec import Attempt, TaskState, decode_record, decode_spec
-from taskd.curves.joining import AttemptSeries, curves_of
+from taskd.curves.joining import AttemptSeries, join_curves
 from taskd.curves.queries import RecordedStream, SeriesQuery, StreamSeries
-from taskd.curves.series import of_both_streams
+from taskd.curves.series import combine_streams
 from taskd.errors import Forbidden, NotFound, Unavailable
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.curves import CurveGap, TaskCurves
 from taskd.util.formats.limits import CURVE_POINTS_MAX
 
-TASKS_AT_ONCE = 8
+CONCURRENT_READS_MAX = 8
 ATTEMPTS_MAX = 200
 RETRIES_FOLLOWED_MAX = 1000
 POINTS_MIN = 10
-WORKER_S_MAX = 10.0
+WORKER_TIMEOUT_S = 10.0
 
-POINTS = WholeNumber(
+POINTS = IntegerParameter(
     "points", "Downsample longer curves to about this many points", POINTS_MIN, CURVE_POINTS_MAX, CURVE_POINTS_MAX
 )
 
@@ -49,13 +49,13 @@ async def curves(request: ApiRequest, service: Service) -> ApiResponse:
     reader = _CurveReader(service, POINTS.read(request.query) or CURVE_POINTS_MAX)
     selection = await find_selection(request, service)
     if not isinstance(selection, TaskRow):
-        return ApiResponse(content_type=LINES, stream=reader.lines(entry_pages(selection, (), service)))
-    if why := why_output_forbidden(selection, request):
-        raise Forbidden(why)
-    return ApiResponse(content_type=LINES, body=encode_lines([await reader.read_task(selection)]))
+        return ApiResponse(content_type=NDJSON, stream=reader.lines(array_task_pages(selection, (), service)))
+    if reason := output_forbidden_reason(selection, request):
+        raise Forbidden(reason)
+    return ApiResponse(content_type=NDJSON, body=encode_lines([await reader.read_task(selection)]))
 
 
-class _ReadStream(NamedTuple):
+class _StreamReadResult(NamedTuple):
     found: StreamSeries
     gap: str = ""  # a CurveGap reason
 
@@ -67,13 +67,13 @@ class _CurveReader:
         self._service = service
         self._points_max = points_max
         self._unreachable: set[int] = set()  # Wait for each of these workers only once.
-        self._joining = asyncio.Lock()  # More threads would compete with the event loop for the GIL.
+        self._merge_lock = asyncio.Lock()  # More threads would compete with the event loop for the GIL.
 
     async def lines(self, pages: AsyncIterator[list[bytes]]) -> AsyncIterator[bytes]:
         """Yield a JSON line of curves for each task in these pages of IDs, in order. Reads several concurrently."""
         async for page in pages:
-            for start in range(0, len(page), TASKS_AT_ONCE):
-                rows = await self._service.tasks.rows(page[start : start + TASKS_AT_ONCE])
+            for start in range(0, len(page), CONCURRENT_READS_MAX):
+                rows = await self._service.tasks.rows(page[start : start + CONCURRENT_READS_MAX])
                 reads = [
                     asyncio.create_task(self.read_task(row)) for row in sorted(rows, key=lambda it: page.index(it.id))
                 ]
@@ -92,11 +92,11 @@ class _CurveReader:
         """
         check_visible(row)
         spec = decode_spec(row.spec)
-        attempts = await self._attempts(row, resumes=spec.resumes) if spec.type == "command" else []
+        attempts = await self._contributing_attempts(row, resumes=spec.resumes) if spec.type == "command" else []
         gaps = [self._gap(*attempts[-ATTEMPTS_MAX - 1], "too_old")] if len(attempts) > ATTEMPTS_MAX else []
         # Divide the point budget among the attempts, to bound the cost of merging them.
         points_max = max(POINTS_MIN, self._points_max * 3 // max(3, len(attempts)))
-        parts = []
+        attempt_series = []
         unread_bytes = 0
         for task_id, attempt in attempts[-ATTEMPTS_MAX:]:
             stdout = await self._read_stream(attempt, SeriesQuery(task_id, attempt.number, "stdout", points_max))
@@ -105,15 +105,15 @@ class _CurveReader:
             if reason:
                 gaps.append(self._gap(task_id, attempt, reason))
             unread_bytes += stdout.found.unread_bytes + stderr.found.unread_bytes
-            series = of_both_streams(stdout.found.series, stderr.found.series)
-            parts.append(AttemptSeries(series, lacks_start=bool(reason)))
-        async with self._joining:
-            found = await asyncio.to_thread(curves_of, parts, self._points_max)
-        index = spec.entry.number if spec.entry is not None else None
-        state = TaskState(row.state).word
+            series = combine_streams(stdout.found.series, stderr.found.series)
+            attempt_series.append(AttemptSeries(series, is_start_missing=bool(reason)))
+        async with self._merge_lock:
+            found = await asyncio.to_thread(join_curves, attempt_series, self._points_max)
+        index = spec.array_task.index if spec.array_task is not None else None
+        state = TaskState(row.state).display_name
         return TaskCurves(id_text(row.id), state, index, parameters_of(spec), found, gaps, unread_bytes)
 
-    async def _attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
+    async def _contributing_attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
         """Return the attempts that led to a task's current state, oldest first, each with its task ID."""
         if not resumes:
             return _started_attempts(row)[-1:]
@@ -125,7 +125,7 @@ class _CurveReader:
                     break
         return attempts
 
-    async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _ReadStream:
+    async def _read_stream(self, attempt: Attempt, query: SeriesQuery) -> _StreamReadResult:
         """Read the metrics in one stream of an attempt, with a gap reason if part of the stream is missing.
 
         Uses the attempt's report if it has the whole stream, or else the worker. If the worker has nothing, uses the
@@ -135,22 +135,22 @@ class _CurveReader:
         gap_reason = ""
         report_has_all = tail is not None and tail_offset == 0
         if not report_has_all:
-            from_worker = await self._ask_worker(attempt.worker, query)
+            from_worker = await self._query_worker(attempt.worker, query)
             if from_worker is None or not from_worker.is_found:
-                copied = await copied_stream(query.task_id, attempt, query.stream, self._service)
-                if copied is not None and (tail is None or attempt.copies[-1].is_final):
-                    return _ReadStream(copied.found, "unreachable" if attempt.outcome is None else "")
+                snapshot = await read_snapshot_stream(query.task_id, attempt, query.stream, self._service)
+                if snapshot is not None and (tail is None or attempt.snapshots[-1].is_final):
+                    return _StreamReadResult(snapshot.found, "unreachable" if attempt.outcome is None else "")
             if from_worker is not None and (from_worker.is_found or tail is None):
-                return _ReadStream(from_worker, "deleted" if from_worker.has_dropped else "")
+                return _StreamReadResult(from_worker, "deleted" if from_worker.has_dropped else "")
             gap_reason = "unreachable" if from_worker is None else "deleted"
         if not tail:
-            return _ReadStream(StreamSeries(), gap_reason)
-        answer = await self._service.tasks.recorded_series(
+            return _StreamReadResult(StreamSeries(), gap_reason)
+        encoded = await self._service.tasks.recorded_series(
             RecordedStream(tail, is_whole=not tail_offset), query.points_max
         )
-        return _ReadStream(_decode_series(answer), gap_reason)
+        return _StreamReadResult(_decode_series(encoded), gap_reason)
 
-    async def _ask_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
+    async def _query_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
         """Fetch the metrics that a worker parses from its stored output. Return None if it cannot or sends too many
         points.
 
@@ -158,10 +158,10 @@ class _CurveReader:
         """
         if worker not in self._unreachable:
             with suppress(Unavailable, NotFound, TimeoutError, ValueError):
-                async with asyncio.timeout(WORKER_S_MAX):
+                async with asyncio.timeout(WORKER_TIMEOUT_S):
                     found = _decode_series(await self._service.tasks.stored_series(worker, query))
-                is_thinned = all(len(series.points) <= 2 * query.points_max for series in found.series.values())
-                return found if found.is_readable and is_thinned else None
+                is_downsampled = all(len(series.points) <= 2 * query.points_max for series in found.series.values())
+                return found if found.is_readable and is_downsampled else None
             self._unreachable.add(worker)
         return None
 
@@ -169,7 +169,7 @@ class _CurveReader:
         return CurveGap(id_text(task_id), attempt.number, self._service.cluster.node_name(attempt.worker), reason)
 
 
-def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> str:
+def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamReadResult) -> str:
     """Return the CurveGap reason why this attempt's output is missing, or "" if nothing is missing."""
     if reason := stdout.gap or stderr.gap:
         return reason
@@ -183,9 +183,9 @@ def _gap_reason(attempt: Attempt, stdout: _ReadStream, stderr: _ReadStream) -> s
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
     """Yield a task and the tasks whose state it inherited, newest first."""
     chain_ids = [row.id]
-    if is_entry(row.id):
+    if is_array_task(row.id):
         with suppress(NotFound):  # An array task can exist without its array.
-            history = (await Sweeps(service).of_row(row)).history(number_of(row.id))
+            history = (await Sweeps(service).of_row(row)).history(array_index_of(row.id))
             chain_ids = history[history.index(row.id) :]
     for task_id in islice(chain_ids, RETRIES_FOLLOWED_MAX):  # For a standalone task, the list grows during the loop.
         for run in await service.tasks.rows([task_id]):
@@ -201,4 +201,4 @@ async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow
 
 def _started_attempts(row: TaskRow) -> list[tuple[bytes, Attempt]]:
     attempts = without_duplicates(decode_record(row.record))
-    return [(row.id, it) for it in attempts if it.started_utc and it.may_have_begun]
+    return [(row.id, it) for it in attempts if it.started_utc and it.may_have_launched]

@@ -6,8 +6,15 @@ import secrets
 
 import msgspec
 
-from taskd.api.bodies import answer, decode
-from taskd.api.directories import ask_worker, find_own_command, gone_error, places_of, states_of, why_forbidden
+from taskd.api.bodies import decode, json_response
+from taskd.api.directories import (
+    attempt_directories,
+    directory_gone_error,
+    find_callers_command,
+    forbidden_reason,
+    query_directory_states,
+    query_worker,
+)
 from taskd.api.endpoints.output import ATTEMPT
 from taskd.api.selection import find_ids
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -17,7 +24,7 @@ from taskd.files.directory_query import FileQuery, FoundFiles
 from taskd.files.patterns import expand_braces
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.directories import (
-    LOCATED_MAX,
+    DIRECTORY_LOOKUPS_MAX,
     Directories,
     DirectoriesRequest,
     DirectoryListing,
@@ -34,24 +41,26 @@ _directories_request = msgspec.json.Decoder(DirectoriesRequest)
 
 async def list_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The files that a command has written so far."""
-    worker, found = await _query_directory(await find_own_command(request, service), request, service)
+    worker, found = await _query_directory(await find_callers_command(request, service), request, service)
     files = [ListedFile(name, size_bytes) for name, size_bytes in found.largest]
-    return answer(
+    return json_response(
         DirectoryListing(worker, found.count, found.size_bytes, files, [RecentFile(*it) for it in found.newest])
     )
 
 
 async def pack_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Have the worker pack the matching files. Only small archives pass through the leader's daemon."""
-    row = await find_own_command(request, service)
+    row = await find_callers_command(request, service)
     patterns = decode(_pack_request, request.body).patterns
     for pattern in expand_braces(patterns):
         if pattern.startswith("/"):
             raise InvalidRequest(f"{pattern!r} is not inside the task's directory", field="patterns")
     stream = secrets.token_hex(16)
     _, found = await _query_directory(row, request, service, patterns, stream)
-    named_stream = stream if found.is_streamed else None
-    return answer(PackedFiles(found.count, found.size_bytes, found.unmatched, found.warnings, found.data, named_stream))
+    stream_name = stream if found.is_streamed else None
+    return json_response(
+        PackedFiles(found.count, found.size_bytes, found.unmatched, found.warnings, found.data, stream_name)
+    )
 
 
 async def read_stream(request: ApiRequest, service: Service) -> ApiResponse:
@@ -62,25 +71,25 @@ async def read_stream(request: ApiRequest, service: Service) -> ApiResponse:
 async def locate(request: ApiRequest, service: Service) -> ApiResponse:
     """Which of these tasks still have their directory."""
     ids = await find_ids(decode(_directories_request, request.body).ids, request, service)
-    if len(ids) > LOCATED_MAX:
-        raise TooLarge(f"a request may contain at most {LOCATED_MAX} tasks", field="ids")
+    if len(ids) > DIRECTORY_LOOKUPS_MAX:
+        raise TooLarge(f"a request may contain at most {DIRECTORY_LOOKUPS_MAX} tasks", field="ids")
     rows = await service.tasks.rows(ids)
-    last_places = {}
+    last_attempts = {}
     workers_by_directory = {}  # only for tasks whose files the caller may read
     for row in rows:
-        places = places_of(row)
-        if not places:
+        locations = attempt_directories(row)
+        if not locations:
             continue
-        place = places[-1]
-        last_places[row.id] = place
-        if not why_forbidden(row, request):
-            workers_by_directory[place.directory] = place.attempt.worker
-    states = await states_of(workers_by_directory, service)
+        location = locations[-1]
+        last_attempts[row.id] = location
+        if not forbidden_reason(row, request):
+            workers_by_directory[location.directory] = location.attempt.worker
+    states = await query_directory_states(workers_by_directory, service)
     views = []
-    for task_id, place in last_places.items():
-        worker_name = service.cluster.node_name(place.attempt.worker)
-        views.append(DirectoryView(id_text(task_id), worker_name, states.get(place.directory, "forbidden")))
-    return answer(Directories(views))
+    for task_id, location in last_attempts.items():
+        worker_name = service.cluster.node_name(location.attempt.worker)
+        views.append(DirectoryView(id_text(task_id), worker_name, states.get(location.directory, "forbidden")))
+    return json_response(Directories(views))
 
 
 async def _query_directory(
@@ -91,20 +100,20 @@ async def _query_directory(
     A large archive is sent to the stream named `stream`. Returns the worker's name and its response. Raises TaskdError.
     """
     number = ATTEMPT.read(request.query)
-    places = places_of(row)
+    locations = attempt_directories(row)
     if number:
-        places = [place for place in places if place.attempt.number == number]
-    if not places:
+        locations = [location for location in locations if location.attempt.number == number]
+    if not locations:
         raise DirectoryGone(f"attempt {number} of the task has not started" if number else "the task has not started")
-    place = places[-1]
+    location = locations[-1]
     # A user who may no longer run tasks on the worker may not read files there either.
-    if service.cluster.would_refuse(place.attempt.worker, place.spec):
+    if service.cluster.would_reject(location.attempt.worker, location.spec):
         raise Forbidden("the task's worker no longer serves this user and origin: contact its administrator")
-    files = place.spec.files or FilesSpec()
+    files = location.spec.files or FilesSpec()
     start = files.project.directory if files.project is not None else ""
-    query = FileQuery(place.directory, start, tuple(files.data), patterns, stream, files.fetch)
+    query = FileQuery(location.directory, start, tuple(files.data), patterns, stream, files.fetch)
     try:
-        found = await ask_worker(place.attempt.worker, query, FoundFiles, service)
+        found = await query_worker(location.attempt.worker, query, FoundFiles, service)
     except NotFound:
-        raise gone_error(place, service) from None
-    return service.cluster.node_name(place.attempt.worker), found
+        raise directory_gone_error(location, service) from None
+    return service.cluster.node_name(location.attempt.worker), found

@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import LINES, answer, decode, encode_lines
-from taskd.api.endpoints.tasks import some_tasks
+from taskd.api.bodies import NDJSON, decode, encode_lines, json_response
+from taskd.api.endpoints.tasks import summarize_ids
 from taskd.api.ids import parse_id
 from taskd.api.job_views import JobViews
-from taskd.api.selection import CHOICES_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states, scan_pages
+from taskd.api.selection import MATCHES_SHOWN, ROW_BATCH_SIZE, check_owner, find_owners, find_states, scan_pages
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_id_prefix, array_index_of, array_task_id_prefix, is_array, is_array_task
 from taskd.core.tasks.job_numbers import JOB_LABEL
 from taskd.core.tasks.spec import decode_record, decode_spec
 from taskd.errors import Conflict, InvalidRequest
@@ -22,7 +22,7 @@ from taskd.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
 from taskd.schema.tasks import AffectedTasks
 from taskd.store.base import Query
 
-NUMBERS_AT_ONCE = 50  # Jobs looked up per event loop iteration. One row can be several MiB.
+LOOKUP_BATCH_SIZE = 50  # Jobs looked up per event loop iteration. One row can be several MiB.
 REQUEUES_MAX = 1000  # Every attempt is kept in its job's record.
 
 _selection = msgspec.json.Decoder(JobSelection)
@@ -38,75 +38,77 @@ async def list_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     selection = decode(_selection, request.body)
     selection = replace(selection, owners=find_owners(selection.owners, request))
     views = JobViews(service, request.caller)
-    return ApiResponse(content_type=LINES, stream=_lines(_views(selection, views, service)))
+    return ApiResponse(content_type=NDJSON, stream=_encode_batches(_view_batches(selection, views, service)))
 
 
-async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
-    async for some in views:
-        if some:
-            yield encode_lines(some)
+async def _encode_batches(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
+    async for batch in views:
+        if batch:
+            yield encode_lines(batch)
 
 
-async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
+async def _view_batches(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
     """Yield the views of the selected jobs in batches.
 
     An array yields one view per materialized task, and one view for all its unmaterialized tasks.
     """
-    ended_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
+    finished_after_utc = 0.0 if selection.ended_within is None else service.node.now_utc() - selection.ended_within
     pages = _jobs_by_number(selection, service) if selection.numbers else _jobs_by_filter(selection, service)
     async for page in pages:
-        rows = [row for row in page if _is_wanted(row, ended_after_utc)]
-        yield await service.time_slicer.each(views.of_job, [row for row in rows if not is_array(row.id)])
+        rows = [row for row in page if _should_list(row, finished_after_utc)]
+        yield await service.time_slicer.each(views.job_view, [row for row in rows if not is_array(row.id)])
         for array in (row for row in rows if is_array(row.id)):
-            numbers_with_row: set[int] = set()
+            materialized_indexes: set[int] = set()
             only_unfinished = selection.ended_within == 0
             # For an open array, these states are enough to determine the unmaterialized indexes.
             states = find_states(["unfinished", "cancelled"], field="") if only_unfinished else ()
-            async for entries in scan_pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service.tasks):
-                numbers_with_row.update(number_of(entry.id) for entry in entries)
-                wanted = [entry for entry in entries if _is_wanted(entry, ended_after_utc)]
-                yield await service.time_slicer.each(views.of_job, wanted)
-            yield views.of_unwritten_entries(array, numbers_with_row)
+            async for array_tasks in scan_pages(
+                Query(array=array.id, states=states, limit=ROW_BATCH_SIZE), service.tasks
+            ):
+                materialized_indexes.update(array_index_of(task.id) for task in array_tasks)
+                listed = [task for task in array_tasks if _should_list(task, finished_after_utc)]
+                yield await service.time_slicer.each(views.job_view, listed)
+            yield views.unmaterialized_view(array, materialized_indexes)
 
 
-def _is_wanted(row: TaskRow, ended_after_utc: float) -> bool:
+def _should_list(row: TaskRow, finished_after_utc: float) -> bool:
     """Whether this is a Slurm job that is unfinished or finished after `finished_after_utc`.
 
     The job number is checked because the search uses a label, which users can put on any task.
     """
-    return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_utc)
+    return row.job_number > 0 and (not row.finished_s or row.finished_s > finished_after_utc)
 
 
 async def _jobs_by_number(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
     """Yield the rows with these job numbers. An array task is omitted if its array is also selected."""
     ids: list[bytes] = []
     for count, number in enumerate(set(selection.numbers), 1):
-        ids += await service.tasks.jobs(number, CHOICES_SHOWN)
-        if count % NUMBERS_AT_ONCE == 0:
+        ids += await service.tasks.jobs(number, MATCHES_SHOWN)
+        if count % LOOKUP_BATCH_SIZE == 0:
             await service.time_slicer.wait()
-    arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
-    in_named_arrays = {task_id for task_id in filter(is_entry, ids) if array_prefix(task_id) in arrays}
-    ids = [task_id for task_id in ids if task_id not in in_named_arrays]
-    async for rows in _rows_of(ids, service):
+    arrays = {array_task_id_prefix(task_id) for task_id in ids if is_array(task_id)}
+    in_selected_arrays = {task_id for task_id in filter(is_array_task, ids) if array_id_prefix(task_id) in arrays}
+    ids = [task_id for task_id in ids if task_id not in in_selected_arrays]
+    async for rows in _row_batches(ids, service):
         if selection.owners:
             yield [row for row in rows if row.owner in selection.owners]
         else:
             yield rows
 
 
-async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[TaskRow]]:
-    for start in range(0, len(ids), NUMBERS_AT_ONCE):
-        yield await service.tasks.rows(ids[start : start + NUMBERS_AT_ONCE])
+async def _row_batches(ids: list[bytes], service: Service) -> AsyncIterator[list[TaskRow]]:
+    for start in range(0, len(ids), LOOKUP_BATCH_SIZE):
+        yield await service.tasks.rows(ids[start : start + LOOKUP_BATCH_SIZE])
         await service.time_slicer.wait()
 
 
 def _jobs_by_filter(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
     """Scan, in pages, the tasks with the Slurm job label that match the owners and `ended_within`."""
-    query = Query(owners=selection.owners, labels=(JOB_LABEL,), limit=ROWS_AT_ONCE)
+    query = Query(owners=selection.owners, labels=(JOB_LABEL,), limit=ROW_BATCH_SIZE)
     if selection.ended_within == 0:
         query = replace(query, states=find_states(["unfinished"], "ended_within"))
     elif selection.ended_within is not None:
-        query = replace(query, ended_after_utc=service.node.now_utc() - selection.ended_within)
+        query = replace(query, finished_after_utc=service.node.now_utc() - selection.ended_within)
     return scan_pages(query, service.tasks)
 
 
@@ -115,10 +117,13 @@ def _jobs_by_filter(selection: JobSelection, service: Service) -> AsyncIterator[
 
 async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     """Send a signal to running jobs. The response lists the jobs whose worker was asked to deliver it."""
-    wanted = decode(_signal_request, request.body)
-    keys = [key for _, key in await _running_attempts(wanted, request, service)]
-    ids = [id_text(task_id) for task_id in await service.tasks.send_signal(keys, wanted.signal, wanted.target)]
-    return answer(AffectedTasks(ids), did=f"sent signal {wanted.signal} to {some_tasks(ids)}")
+    signal_request = decode(_signal_request, request.body)
+    keys = [key for _, key in await _running_attempts(signal_request, request, service)]
+    ids = [
+        id_text(task_id)
+        for task_id in await service.tasks.send_signal(keys, signal_request.signal, signal_request.target)
+    ]
+    return json_response(AffectedTasks(ids), audit_note=f"sent signal {signal_request.signal} to {summarize_ids(ids)}")
 
 
 async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
@@ -133,14 +138,14 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     if any(key.number > REQUEUES_MAX for _, key in found):
         raise Conflict(f"the job has already had {REQUEUES_MAX:,} attempts: submit it again with sbatch")
     ids = [id_text(task_id) for task_id in await service.tasks.requeue([key for _, key in found])]
-    return answer(AffectedTasks(ids), did=f"requeued {some_tasks(ids)}")
+    return json_response(AffectedTasks(ids), audit_note=f"requeued {summarize_ids(ids)}")
 
 
 async def _running_attempts(
-    wanted: JobAttempts, request: ApiRequest, service: Service
+    requested: JobAttempts, request: ApiRequest, service: Service
 ) -> list[tuple[bool, AttemptKey]]:
     """Return (may requeue, key) for each requested attempt that is still open. Raises Forbidden, InvalidRequest."""
-    numbers = {_whole_id(text): number for text, number in wanted.attempts.items()}
+    numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
 
     def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:
         """Return whether the job may be requeued and the requested attempt's key, or None if it is not running."""
@@ -153,12 +158,12 @@ async def _running_attempts(
         return decode_spec(row.spec).on_lost == "retry", attempt.key(row.id)
 
     found: list[tuple[bool, AttemptKey]] = []
-    async for rows in _rows_of(list(numbers), service):
+    async for rows in _row_batches(list(numbers), service):
         found += filter(None, await service.time_slicer.each(attempt_of, rows))
     return found
 
 
-def _whole_id(text: str) -> bytes:
+def _parse_full_id(text: str) -> bytes:
     task_id = parse_id(text)
     if task_id is None:
         raise InvalidRequest(f"{text!r} is not a full job ID", field="attempts")

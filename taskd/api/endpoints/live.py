@@ -8,24 +8,24 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer
+from taskd.api.bodies import json_response
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.streams import EVENTS_TYPE, server_sent
+from taskd.api.streams import EVENTS_TYPE, server_sent_events
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import parameters_of, task_view
-from taskd.api.visibility import viewer
-from taskd.core.tasks.arrays import is_array, is_entry
+from taskd.api.visibility import visible_owner
+from taskd.core.tasks.arrays import is_array, is_array_task
 from taskd.core.tasks.spec import FAILED_STATES, decode_spec
 from taskd.schema.live import Failure, Failures, Me
 from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
-from taskd.util.formats.causes import causes_of, own_values
+from taskd.util.formats.causes import causes_of, placeholder_values
 from taskd.util.formats.natural_order import natural_key
 
 FAILURES_MAX = 1000
-FAILURES_AT_ONCE = 100  # Rows in memory at a time. One row can hold several MiB of params and output.
+FAILURES_BATCH_SIZE = 100  # Rows in memory at a time. One row can hold several MiB of params and output.
 FAILURES_AGE_S = 86_400.0
-SHARED_S = 3.0  # Requests for failures within this time share one response.
+CACHE_S = 3.0  # Requests for failures within this time share one response.
 
 
 _NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+|…|\{[#\w.]+\}")  # or a placeholder that `causes_of` substituted for one
@@ -35,12 +35,12 @@ async def me(request: ApiRequest, service: Service) -> ApiResponse:
     """The caller's user name and permissions."""
     caller = request.caller
     patterns = list(caller.allowlists[0]) if caller.allowlists else None
-    return answer(Me(caller.user, caller.is_admin, caller.may_change, patterns))
+    return json_response(Me(caller.user, caller.is_admin, caller.may_change, patterns))
 
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:
     """The cluster summary, as server-sent `tick` events, at most two per second."""
-    stream = server_sent(service.node.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
+    stream = server_sent_events(service.node.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
     return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
@@ -51,19 +51,23 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
     """Recent failures that were not retried, grouped by cause. The caller's come first."""
     user = request.caller.user
     shared = service.time_slicer.shared
-    found = await shared(("failures", viewer(request.caller, service)), SHARED_S, lambda: _failures(service, ()))
-    own = [failure for failure in found.failures if failure.owner == user]
+    found = await shared(
+        ("failures", visible_owner(request.caller, service)), CACHE_S, lambda: _grouped_failures(service, ())
+    )
+    callers_failures = [failure for failure in found.failures if failure.owner == user]
     others = [failure for failure in found.failures if failure.owner != user]
     if found.more and others:  # A flood of other users' failures must not hide the caller's.
-        own = (await shared(("own failures", user), SHARED_S, lambda: _failures(service, (user,)))).failures
-    return answer(replace(found, failures=own + others))
+        callers_failures = (
+            await shared(("own failures", user), CACHE_S, lambda: _grouped_failures(service, (user,)))
+        ).failures
+    return json_response(replace(found, failures=callers_failures + others))
 
 
-async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
+async def _grouped_failures(service: Service, owners: tuple[str, ...]) -> Failures:
     """Group the recently failed tasks that were not retried by cause, newest group first."""
     failed = await _read_failed_tasks(service, owners)
-    causes = await asyncio.to_thread(causes_of, list(failed.entry_failures.values()))
-    cause_by_id = dict(zip(failed.entry_failures, causes, strict=True))
+    causes = await asyncio.to_thread(causes_of, list(failed.array_task_failures.values()))
+    cause_by_id = dict(zip(failed.array_task_failures, causes, strict=True))
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     for view in failed.views:
         shown = replace(view, reason=cause_by_id.get(view.id, view.reason))
@@ -75,7 +79,7 @@ async def _failures(service: Service, owners: tuple[str, ...]) -> Failures:
 
 class _FailedTasks(NamedTuple):
     views: list[TaskView]
-    entry_failures: dict[str, tuple[str, dict[str, str]]]  # each one's message and values, by ID
+    array_task_failures: dict[str, tuple[str, dict[str, str]]]  # each one's message and values, by ID
     has_more: bool
 
 
@@ -87,13 +91,13 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
         states=tuple(sorted(map(int, FAILED_STATES))),
         owners=owners,
         skips_retried=True,
-        with_entries=True,
-        limit=FAILURES_AT_ONCE,
-        ended_after_utc=since_utc,
+        with_array_tasks=True,
+        limit=FAILURES_BATCH_SIZE,
+        finished_after_utc=since_utc,
     )
     sweeps = Sweeps(service)
     views: list[TaskView] = []
-    entry_failures: dict[str, tuple[str, dict[str, str]]] = {}
+    array_task_failures: dict[str, tuple[str, dict[str, str]]] = {}
     cursor: bytes | None = b""  # empty before the first page, and None after the last page
     while cursor is not None and rows_read < FAILURES_MAX:
         rows, cursor = await service.tasks.scan(replace(query, before=cursor))
@@ -102,13 +106,16 @@ async def _read_failed_tasks(service: Service, owners: tuple[str, ...]) -> _Fail
             # An array fails only because its tasks fail, and those are listed.
             if is_array(row.id) or row.id.startswith(DOCTOR_ID_START):
                 continue
-            if await sweeps.current(row) == row.id:
+            if await sweeps.current_id(row) == row.id:
                 view = task_view(row, service)
                 views.append(view)
-                if is_entry(row.id):
-                    entry_failures[view.id] = view.reason, own_values(parameters_of(decode_spec(row.spec)), view.index)
+                if is_array_task(row.id):
+                    array_task_failures[view.id] = (
+                        view.reason,
+                        placeholder_values(parameters_of(decode_spec(row.spec)), view.index),
+                    )
                 await asyncio.sleep(0)
-    return _FailedTasks(views, entry_failures, has_more=cursor is not None)
+    return _FailedTasks(views, array_task_failures, has_more=cursor is not None)
 
 
 def _group_key(view: TaskView) -> tuple[str, ...]:

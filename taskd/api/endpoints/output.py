@@ -16,14 +16,14 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.api.bodies import LINES, encode, error_line
-from taskd.api.copied_output import copied_stream
-from taskd.api.directories import why_output_forbidden
-from taskd.api.parameters import Choice, Flag, WholeNumber
+from taskd.api.bodies import NDJSON, encode, error_line
+from taskd.api.directories import output_forbidden_reason
+from taskd.api.parameters import Choice, Flag, IntegerParameter
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.snapshot_output import read_snapshot_stream
 from taskd.api.streams import close_stream
-from taskd.api.unwritten_entries import watch_entries
+from taskd.api.unmaterialized_tasks import watch_with_unmaterialized
 from taskd.api.visibility import check_visible
 from taskd.core.tasks.spec import (
     UNREADABLE_REPORT,
@@ -44,22 +44,22 @@ StreamName = Literal["stdout", "stderr"]
 # No event reports that a task started, so its row is polled with exponential backoff.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.5
-_MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED})
+_OUTCOMES_WITHOUT_OUTPUT = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED})
 # Parts of stdout and stderr combined that are buffered for a slow reader.
-PARTS_WAITING_MAX = 8
+BUFFERED_PARTS_MAX = 8
 
 STREAM = Choice("stream", "Which stream; `both` returns JSON lines", ("stdout", "stderr", "both"), "stdout")
 AS_LINES = Flag(
     "lines", "Return JSON lines for a single stream too. They report missing bytes separately from the data"
 )
 FOLLOW = Flag("follow", "Continue until the task finishes, including retries; wait for it to start")
-OFFSET = WholeNumber(
+OFFSET = IntegerParameter(
     "offset", "Bytes to skip; a negative number counts from the end of the output so far", -1 << 62, 1 << 62, 0
 )
-ATTEMPT = WholeNumber("attempt", "Attempt number. Default: the latest", 1, 1 << 31)
+ATTEMPT = IntegerParameter("attempt", "Attempt number. Default: the latest", 1, 1 << 31)
 
 
-class _WantedOutput(Struct, frozen=True):
+class _OutputSelection(Struct, frozen=True):
     """The output that a client requested.
 
     `number` is None for the latest attempt, or for all attempts with `follow`. A negative `offset` counts from the end
@@ -85,28 +85,30 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
         )
     row = await find_row(request, service)
     check_visible(row)
-    if why := why_output_forbidden(row, request):
-        raise Forbidden(why)
+    if reason := output_forbidden_reason(row, request):
+        raise Forbidden(reason)
     record = decode_record(row.record)
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
         last_number = max((attempt.number for attempt in record.attempts), default=0)
         raise NotFound(f"the task has no attempt {number}; it has had {last_number}", field="attempt")
     chosen_attempt = _find_attempt(record, number)
-    wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
+    selections = [_OutputSelection(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
     sources = [
-        _follow(each, service) if follow else _output_so_far(each, chosen_attempt, offset, (), service)
-        for each in wanted
+        _follow(selection, service) if follow else _output_so_far(selection, chosen_attempt, offset, (), service)
+        for selection in selections
     ]
     if not AS_LINES.read(query) and stream != "both":
-        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_plain_bytes(sources[0]))
-    return ApiResponse(content_type=LINES, stream=_lines(_merged(*sources)) if follow else _lines(*sources))
+        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_as_raw_bytes(sources[0]))
+    return ApiResponse(
+        content_type=NDJSON, stream=_as_json_lines(_interleave(*sources)) if follow else _as_json_lines(*sources)
+    )
 
 
 _STREAMS: tuple[StreamName, StreamName] = ("stdout", "stderr")
 _Parts = AsyncGenerator[OutputPart, None]
 
 
-async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
+async def _as_raw_bytes(parts: _Parts) -> AsyncIterator[bytes]:
     """Yield output as raw bytes, with a notice wherever a part is missing."""
     async with aclosing(parts):
         async for part in parts:
@@ -114,17 +116,17 @@ async def _plain_bytes(parts: _Parts) -> AsyncIterator[bytes]:
             yield notice + part.data if part.missing else part.data
 
 
-async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
+async def _as_json_lines(*streams: _Parts) -> AsyncIterator[bytes]:
     """Yield output as JSON lines, one stream after another. An error after the first part becomes the last line."""
-    has_begun = False
+    has_started = False
     try:
         for parts in streams:
             async with aclosing(parts):
                 async for part in parts:
-                    has_begun = True
+                    has_started = True
                     yield encode(part) + b"\n" if part.data or part.missing else b""
     except TaskdError as error:
-        if not has_begun:
+        if not has_started:
             raise
         yield error_line(error)
 
@@ -133,7 +135,11 @@ async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
 
 
 async def _output_so_far(
-    wanted: _WantedOutput, attempt: Attempt | None, offset: int, may_lack: Container[int], service: Service
+    selection: _OutputSelection,
+    attempt: Attempt | None,
+    offset: int,
+    tolerated_outcomes: Container[int],
+    service: Service,
 ) -> _Parts:
     """Yield what an attempt has written so far, starting at `offset`.
 
@@ -145,26 +151,26 @@ async def _output_so_far(
     """
     if attempt is None:
         return
-    tail, tail_offset = recorded_tail(attempt, wanted.stream)
+    tail, tail_offset = recorded_tail(attempt, selection.stream)
     if tail is not None:
         offset = _absolute_offset(offset, tail_offset + len(tail))
         if tail_offset <= offset:
-            yield OutputPart(wanted.stream, tail[offset - tail_offset :], attempt.number)
+            yield OutputPart(selection.stream, tail[offset - tail_offset :], attempt.number)
             return
-    reader = _WorkerReader(wanted, attempt, offset, service)
+    reader = _WorkerReader(selection, attempt, offset, service)
     try:
         async with aclosing(reader.parts(follow=False)) as parts:
             async for part in parts:
                 yield part
     except (Unavailable, NotFound):
         if tail is None:
-            tail, tail_offset = await _copied_tail(wanted, attempt, service)
-        has_broken_off = reader.offset != offset
-        if (has_broken_off or tail is None) and attempt.outcome not in may_lack:
+            tail, tail_offset = await _snapshot_tail(selection, attempt, service)
+        was_interrupted = reader.offset != offset
+        if (was_interrupted or tail is None) and attempt.outcome not in tolerated_outcomes:
             raise
     else:
         if tail is None and not reader.has_output:
-            tail, tail_offset = await _copied_tail(wanted, attempt, service)
+            tail, tail_offset = await _snapshot_tail(selection, attempt, service)
     if tail is None:
         return
     # Add the part of the tail that the worker did not send.
@@ -172,7 +178,7 @@ async def _output_so_far(
     position = _absolute_offset(reader.offset, stream_end)
     if position < stream_end:
         rest = tail[max(0, position - tail_offset) :]
-        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, tail_offset - position))
+        yield OutputPart(selection.stream, rest, attempt.number, missing=max(0, tail_offset - position))
 
 
 def _absolute_offset(offset: int, stream_end: int) -> int:
@@ -180,10 +186,12 @@ def _absolute_offset(offset: int, stream_end: int) -> int:
     return offset if offset >= 0 else max(0, stream_end + offset)
 
 
-async def _copied_tail(wanted: _WantedOutput, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
+async def _snapshot_tail(selection: _OutputSelection, attempt: Attempt, service: Service) -> tuple[bytes | None, int]:
     """Return a stream's tail and its offset from a finished attempt's last snapshot, or (None, 0) if there is none."""
-    copied = await copied_stream(wanted.task_id, attempt, wanted.stream, service) if attempt.outcome else None
-    return (None, 0) if copied is None else (copied.tail, copied.tail_offset)
+    snapshot = (
+        await read_snapshot_stream(selection.task_id, attempt, selection.stream, service) if attempt.outcome else None
+    )
+    return (None, 0) if snapshot is None else (snapshot.tail, snapshot.tail_offset)
 
 
 def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
@@ -201,10 +209,10 @@ def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, i
 class _WorkerReader:
     """Reads one stream of an attempt from its worker. `offset` is the position reached in the stream."""
 
-    def __init__(self, wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> None:
+    def __init__(self, selection: _OutputSelection, attempt: Attempt, offset: int, service: Service) -> None:
         self.offset = offset  # A negative offset is replaced by the offset of the worker's first chunk.
         self.has_output = False  # The worker has this output.
-        self._wanted = wanted
+        self._selection = selection
         self._attempt = attempt
         self._service = service
 
@@ -213,10 +221,10 @@ class _WorkerReader:
 
         Each part counts the bytes that the worker has dropped before it. Raises Unavailable, NotFound.
         """
-        wanted = self._wanted
+        selection = self._selection
         attempt = self._attempt
         chunks = self._service.tasks.output(
-            wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
+            selection.task_id, attempt.number, attempt.worker, selection.stream, self.offset, follow
         )
         try:
             async for start, data in chunks:
@@ -224,7 +232,7 @@ class _WorkerReader:
                 self.offset = start + len(data)
                 self.has_output = True
                 if data or missing:
-                    yield OutputPart(wanted.stream, data, attempt.number, missing)
+                    yield OutputPart(selection.stream, data, attempt.number, missing)
         finally:
             await close_stream(chunks)
 
@@ -238,19 +246,19 @@ class _Cursor:
     Adoption moves an attempt to the end of the record, so the cursor may return to an attempt that it already left.
     """
 
-    def __init__(self, wanted: _WantedOutput) -> None:
-        self.offset = wanted.offset
-        self._wanted = wanted
+    def __init__(self, selection: _OutputSelection) -> None:
+        self.offset = selection.offset
+        self._selection = selection
         self._key: AttemptKey | None = None
         self._generation = 0
         self._has_left = False
-        self._left_at: dict[AttemptKey, int] = {}
+        self._saved_offsets: dict[AttemptKey, int] = {}
 
     def find_attempt(self, record: Record) -> Attempt | None:
         """Return the attempt to read now; None if it does not exist yet."""
-        keys = [attempt.key(self._wanted.task_id) for attempt in record.attempts]
+        keys = [attempt.key(self._selection.task_id) for attempt in record.attempts]
         if self._key is None:
-            attempt = _find_attempt(record, self._wanted.number)
+            attempt = _find_attempt(record, self._selection.number)
         elif self._key not in keys:  # A record may drop attempts that were requeued.
             attempt = next((it for it in record.attempts if it.number > self._key.number), None)
         else:
@@ -259,11 +267,11 @@ class _Cursor:
             if self._has_left and not was_adopted:
                 attempt = later[0] if later else None
         if attempt is not None:
-            self._key = attempt.key(self._wanted.task_id)
+            self._key = attempt.key(self._selection.task_id)
             self._generation = attempt.generation
             if self._has_left:
                 self._has_left = False
-                self.offset = self._left_at.get(self._key, 0)
+                self.offset = self._saved_offsets.get(self._key, 0)
         return attempt
 
     def advance(self, part: OutputPart) -> None:
@@ -272,34 +280,34 @@ class _Cursor:
 
     def leave_attempt(self) -> None:
         assert self._key is not None
-        self._left_at[self._key] = self.offset
+        self._saved_offsets[self._key] = self.offset
         self._has_left = True
 
 
-async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
+async def _follow(selection: _OutputSelection, service: Service) -> _Parts:
     """Yield output as it is written, until the task (or the selected attempt) finishes.
 
     Each iteration reads the task's row. If the attempt finished, its remaining output is sent before moving to the next
     attempt. Otherwise its output is streamed from the worker. The first part is empty, so that the response can start.
     """
-    cursor = _Cursor(wanted)
+    cursor = _Cursor(selection)
     has_sent_all = False  # all of the attempt's output was sent
     pause_s = POLL_S_MIN
-    with closing(await watch_entries([wanted.task_id], service)) as watch:
-        yield OutputPart(wanted.stream, b"", attempt=0)
+    with closing(await watch_with_unmaterialized([selection.task_id], service)) as watch:
+        yield OutputPart(selection.stream, b"", attempt=0)
         while True:
             # Read this before the row, so that the row reflects every completion that the watch has seen.
             was_watched = watch.open > 0
-            state, record = await _read_task(wanted, service)
+            state, record = await _read_task(selection, service)
             attempt = cursor.find_attempt(record)
-            if attempt is not None and _is_over(attempt, state, record):
+            if attempt is not None and _is_output_complete(attempt, state, record):
                 if not has_sent_all or attempt.report:  # The report shows whether any output is still missing.
-                    rest = _output_so_far(wanted, attempt, cursor.offset, _MAY_LEAVE_NOTHING, service)
+                    rest = _output_so_far(selection, attempt, cursor.offset, _OUTCOMES_WITHOUT_OUTPUT, service)
                     async with aclosing(rest) as parts:
                         async for part in parts:
                             cursor.advance(part)
                             yield part
-                if wanted.number is not None:
+                if selection.number is not None:
                     return
                 cursor.leave_attempt()
                 has_sent_all = False
@@ -310,7 +318,7 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
             if not was_watched:
                 raise Stopping("this daemon is stopping", advice="try again")
             if attempt is not None and not has_sent_all:
-                reader = _WorkerReader(wanted, attempt, cursor.offset, service)
+                reader = _WorkerReader(selection, attempt, cursor.offset, service)
                 # If the worker does not respond, it will soon reconnect or be declared lost. A later read of the row
                 # shows which.
                 with suppress(Unavailable, NotFound):
@@ -325,14 +333,14 @@ async def _follow(wanted: _WantedOutput, service: Service) -> _Parts:
             pause_s = min(pause_s * 2, POLL_S_MAX)
 
 
-async def _read_task(wanted: _WantedOutput, service: Service) -> tuple[TaskState, Record]:
-    rows = await service.tasks.rows([wanted.task_id])
+async def _read_task(selection: _OutputSelection, service: Service) -> tuple[TaskState, Record]:
+    rows = await service.tasks.rows([selection.task_id])
     if not rows:
-        raise NotFound(f"the task {id_text(wanted.task_id)} no longer exists")
+        raise NotFound(f"the task {id_text(selection.task_id)} no longer exists")
     return TaskState(rows[0].state), decode_record(rows[0].record)
 
 
-def _is_over(attempt: Attempt, state: TaskState, record: Record) -> bool:
+def _is_output_complete(attempt: Attempt, state: TaskState, record: Record) -> bool:
     """Whether the attempt will produce no more output. A lost attempt may be adopted until it has a successor."""
     may_be_adopted = attempt.is_presumed_lost and attempt is record.attempts[-1] and not state.is_final
     return attempt.outcome is not None and not may_be_adopted
@@ -346,9 +354,9 @@ def _find_attempt(record: Record, number: int | None) -> Attempt | None:
 # -- Both streams ------------------------------------------------------------------------------------------------------
 
 
-async def _merged(*sources: _Parts) -> _Parts:
+async def _interleave(*sources: _Parts) -> _Parts:
     """Interleave the parts of all sources until all are exhausted or one fails."""
-    queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(PARTS_WAITING_MAX)
+    queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(BUFFERED_PARTS_MAX)
 
     async def pump(source: _Parts) -> None:
         """Copy one source's parts to the queue, followed by its error, or None on normal completion."""

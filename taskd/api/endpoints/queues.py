@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode, encode
+from taskd.api.bodies import decode, encode, json_response
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.names import check_name
 from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
@@ -17,12 +17,12 @@ _queue_request = msgspec.json.Decoder(QueueRequest)
 
 async def queues(request: ApiRequest, service: Service) -> ApiResponse:
     """All queues that have settings or unfinished tasks."""
-    return answer(Queues(service.cluster.queues()))
+    return json_response(Queues(service.cluster.queues()))
 
 
 async def queue(request: ApiRequest, service: Service) -> ApiResponse:
     """One queue."""
-    return answer(_find_queue(request.argument, service))
+    return json_response(_find_queue(request.argument, service))
 
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
@@ -34,14 +34,14 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     before = decode_queue_settings(row.value) if row is not None else QueueSettings()
     settings = encode(replace(before, **changes))
     await service.cluster.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
-    return answer(_find_queue(name, service), did=f"set queue {name} {encode(changes).decode()}")
+    return json_response(_find_queue(name, service), audit_note=f"set queue {name} {encode(changes).decode()}")
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Remove a queue's settings. The response contains the previous settings."""
     found = _find_queue(request.argument, service)
     await service.cluster.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
-    return answer(found, did=f"removed queue {found.name}")
+    return json_response(found, audit_note=f"removed queue {found.name}")
 
 
 def _find_queue(name: str, service: Service) -> QueueView:
@@ -53,4 +53,4 @@ def _find_queue(name: str, service: Service) -> QueueView:
 
 async def limits(request: ApiRequest, service: Service) -> ApiResponse:
     """All limits in use."""
-    return answer(Limits(service.cluster.limits()))
+    return json_response(Limits(service.cluster.limits()))

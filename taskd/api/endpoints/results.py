@@ -8,14 +8,14 @@ from functools import partial
 from itertools import chain, islice, pairwise
 from typing import NamedTuple
 
-from taskd.api.bodies import LINES, encode_lines
-from taskd.api.parameters import Flag, Words
-from taskd.api.selection import ROWS_AT_ONCE, find_entries, find_row, find_states
+from taskd.api.bodies import NDJSON, encode_lines
+from taskd.api.parameters import Flag, ListParameter
+from taskd.api.selection import ROW_BATCH_SIZE, find_array_tasks, find_row, find_states
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.submit.arrays import read_range
+from taskd.api.submit.arrays import parse_range
 from taskd.api.sweeps import Sweeps, state_without_row
-from taskd.api.task_views import parameters_by_number, result_of_row, result_with_metrics
-from taskd.core.tasks.arrays import NUMBER_MAX, is_array, number_of, short_id
+from taskd.api.task_views import parameters_by_index, result_of_row, result_with_metrics
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, is_array, short_id
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
@@ -23,17 +23,19 @@ from taskd.schema.tasks import TaskResult
 
 SELECTED_RANGES_MAX = 100
 
-NUMBERS = Words("numbers", f"Only these array tasks: up to {SELECTED_RANGES_MAX} indexes or ranges, such as 1-50,72")
+NUMBERS = ListParameter(
+    "numbers", f"Only these array tasks: up to {SELECTED_RANGES_MAX} indexes or ranges, such as 1-50,72"
+)
 WITH_ARRAY = Flag("with_array", "Start with a line for the array itself")
 WITHOUT_METRICS = Flag("without_metrics", "Omit the metrics parsed from the output, and the workers of running tasks")
-PREFER = Words("prefer", "For each index, prefer the newest task in these states, such as `succeeded`")
+PREFER = ListParameter("prefer", "For each index, prefer the newest task in these states, such as `succeeded`")
 
 
-class SelectedEntries(NamedTuple):
+class SelectedArrayTasks(NamedTuple):
     """The tasks of a sweep that a request selects."""
 
     sweep: Sweep
-    numbers: Iterator[int]
+    indexes: Iterator[int]
     array: TaskRow | None = None  # set if the request selects the whole sweep
 
 
@@ -46,53 +48,53 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
     result_of = partial(view, service=service, caller=request.caller)
     selection = await find_selection(request, service)
     if isinstance(selection, TaskRow):
-        return ApiResponse(content_type=LINES, body=encode_lines([result_of(selection)]))
+        return ApiResponse(content_type=NDJSON, body=encode_lines([result_of(selection)]))
     first = []
     if selection.array is not None and WITH_ARRAY.read(request.query):
         first = [result_of(await Sweeps(service).with_sweep_state(selection.array))]
-    pages = entry_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
-    return ApiResponse(content_type=LINES, stream=_result_lines(first, selection.sweep, pages, service, result_of))
+    pages = array_task_pages(selection, find_states(PREFER.read(request.query), PREFER.name), service)
+    return ApiResponse(content_type=NDJSON, stream=_result_lines(first, selection.sweep, pages, service, result_of))
 
 
-async def find_selection(request: ApiRequest, service: Service) -> SelectedEntries | TaskRow:
+async def find_selection(request: ApiRequest, service: Service) -> SelectedArrayTasks | TaskRow:
     """Resolve the path and `numbers` to tasks of a sweep, or to a single task. Raises InvalidRequest, NotFound."""
     ranges = _selected_ranges(request)
-    if chosen := await find_entries(request.argument, request, service, "id"):
-        sweep, named = chosen
-        return SelectedEntries(sweep, (number for number in named if _is_within(number, ranges)))
+    if chosen := await find_array_tasks(request.argument, request, service, "id"):
+        sweep, selected_indexes = chosen
+        return SelectedArrayTasks(sweep, (index for index in selected_indexes if _is_within(index, ranges)))
     row = await find_row(request, service)
     if not is_array(row.id):
         if NUMBERS.read(request.query):
             raise InvalidRequest("this task is not an array, so it has no tasks to select", field=NUMBERS.name)
         return row
-    sweep = await Sweeps(service).of(row.id)
+    sweep = await Sweeps(service).of_array(row.id)
     if not sweep.has_all_arrays:
-        rest = f"{short_id(row.id)}.0-{NUMBER_MAX}"
+        rest = f"{short_id(row.id)}.0-{ARRAY_INDEX_MAX}"
         raise NotFound(f"part of this sweep was deleted or is on a scheduler that is offline. The rest is {rest}")
-    return SelectedEntries(sweep, chain.from_iterable(sweep.numbers(*bounds) for bounds in ranges), row)
+    return SelectedArrayTasks(sweep, chain.from_iterable(sweep.indexes(*bounds) for bounds in ranges), row)
 
 
-def _is_within(number: int, ranges: Collection[tuple[int, int]]) -> bool:
-    return any(first <= number <= last for first, last in ranges)
+def _is_within(index: int, ranges: Collection[tuple[int, int]]) -> bool:
+    return any(first <= index <= last for first, last in ranges)
 
 
 def _selected_ranges(request: ApiRequest) -> list[tuple[int, int]]:
     """Parse the `numbers` parameter into sorted, inclusive ranges (default: all indexes). Raises InvalidRequest."""
-    ranges = sorted(read_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
+    ranges = sorted(parse_range(text, NUMBERS.name) for text in NUMBERS.read(request.query))
     if len(ranges) > SELECTED_RANGES_MAX or any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest(f"specify at most {SELECTED_RANGES_MAX} ranges that do not overlap", field=NUMBERS.name)
-    return ranges or [(0, NUMBER_MAX)]
+    return ranges or [(0, ARRAY_INDEX_MAX)]
 
 
-async def entry_pages(
-    selection: SelectedEntries, preferred: Collection[int], service: Service
+async def array_task_pages(
+    selection: SelectedArrayTasks, preferred: Collection[int], service: Service
 ) -> AsyncIterator[list[bytes]]:
     """Yield the IDs of the selected array tasks, in pages.
 
     For each index, use its newest run in a `preferred` state, or else its newest run.
     """
-    sweep, numbers, _ = selection
-    while page := {number: sweep.current_entry(number) for number in islice(numbers, ROWS_AT_ONCE)}:
+    sweep, indexes, _ = selection
+    while page := {index: sweep.current_task_id(index) for index in islice(indexes, ROW_BATCH_SIZE)}:
         if preferred:
             page.update(await _preferred_runs(sweep, page.keys(), preferred, service))
         yield list(page.values())
@@ -100,18 +102,18 @@ async def entry_pages(
 
 
 async def _preferred_runs(
-    sweep: Sweep, numbers: Collection[int], preferred: Collection[int], service: Service
+    sweep: Sweep, indexes: Collection[int], preferred: Collection[int], service: Service
 ) -> dict[int, bytes]:
     """Map each retried index to the ID of its newest run in a `preferred` state, if there is one."""
     runs: list[bytes] = []  # oldest first
-    for number in numbers:
-        was_retried = sweep.part_with(number) is not sweep.first
+    for index in indexes:
+        was_retried = sweep.array_with(index) is not sweep.first
         if was_retried:
-            runs += reversed(sweep.history(number))
+            runs += reversed(sweep.history(index))
     if not runs:
         return {}
     states = await service.tasks.states(runs)
-    return {number_of(run): run for run in runs if states.get(run) in preferred}
+    return {array_index_of(run): run for run in runs if states.get(run) in preferred}
 
 
 async def _result_lines(
@@ -122,17 +124,19 @@ async def _result_lines(
     result_of: Callable[[TaskRow], TaskResult],
 ) -> AsyncIterator[bytes]:
     """Yield JSON lines: the results in `first`, then one result per array task in `pages`."""
-    parameters_of = parameters_by_number(sweep)
+    parameters_of = parameters_by_index(sweep)
 
-    def without_row(entry: bytes) -> TaskResult:
+    def placeholder_result(task_id: bytes) -> TaskResult:
         """Return a result for an unmaterialized array task, which is either queued or cancelled."""
-        number = number_of(entry)
-        part = sweep.part_with(number)
-        state = state_without_row(part).word
-        return TaskResult(id_text(entry), state, index=number, array=id_text(part.id), parameters=parameters_of(number))
+        index = array_index_of(task_id)
+        array = sweep.array_with(index)
+        state = state_without_row(array).display_name
+        return TaskResult(
+            id_text(task_id), state, index=index, array=id_text(array.id), parameters=parameters_of(index)
+        )
 
     if first:
         yield encode_lines(first)
-    async for entries in pages:
-        found = {row.id: result_of(row) for row in await service.tasks.rows(entries)}
-        yield encode_lines([found.get(entry) or without_row(entry) for entry in entries])
+    async for task_ids in pages:
+        found = {row.id: result_of(row) for row in await service.tasks.rows(task_ids)}
+        yield encode_lines([found.get(task_id) or placeholder_result(task_id) for task_id in task_ids])

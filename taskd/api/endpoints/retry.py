@@ -8,19 +8,19 @@ from contextlib import AbstractAsyncContextManager, aclosing
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode
-from taskd.api.endpoints.checkpoint import protect_only_states
-from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
+from taskd.api.bodies import decode, json_response
+from taskd.api.endpoints.checkpoint import protect_resume_directories
+from taskd.api.endpoints.tasks import SELECTED_MAX, summarize_ids
 from taskd.api.ids import RequestIds
 from taskd.api.restrictions import check_retry
 from taskd.api.retry.builder import RetryBuilder
 from taskd.api.retry.related import RelatedTasks
-from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
+from taskd.api.selection import ROW_BATCH_SIZE, find_modifiable_row, select_tasks
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.notifications import notifications_for
-from taskd.api.submit.replaced_files import has_sent_files
+from taskd.api.submit.replaced_files import has_input_archives
 from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import is_array
@@ -47,29 +47,29 @@ _retry_request = msgspec.json.Decoder(RetryRequest)
 async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry a finished task, or the unsuccessful tasks of a sweep."""
     async with _user_lock(request, service):
-        row = await find_own_row(request, service)
+        row = await find_modifiable_row(request, service)
         if row.state not in FINAL and not is_array(row.id):
-            raise Conflict(f"the task has not finished: it is {TaskState(row.state).word}")
+            raise Conflict(f"the task has not finished: it is {TaskState(row.state).display_name}")
         return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry the finished tasks of a selection. Each becomes a new task; tasks of a sweep become new arrays."""
-    wanted = decode(_retry_request, request.body)
+    retry_request = decode(_retry_request, request.body)
     if request.caller.allowlists:
-        check_retry(request.caller, wanted)
+        check_retry(request.caller, retry_request)
     async with _user_lock(request, service):
-        rows, cursor = await _find_retryable(wanted, request, service)
-        return await _submit_retries(rows, request, service, wanted, cursor)
+        rows, cursor = await _find_retryable(retry_request, request, service)
+        return await _submit_retries(rows, request, service, retry_request, cursor)
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     """The tasks that `retry_selected` would retry, if they have files that the caller can replace."""
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
-    repeats = RetryBuilder(request, service, [], RetryRequest())
-    await _collect(rows, repeats, service, are_named=bool(selection.ids))
-    return answer(RetryPlan(repeats.replaceable))
+    builder = RetryBuilder(request, service, [], RetryRequest())
+    await _collect_retries(rows, builder, service, is_by_id=bool(selection.ids))
+    return json_response(RetryPlan(builder.replaceable))
 
 
 def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextManager[None]:
@@ -87,7 +87,7 @@ async def _find_retryable(
     found: list[TaskRow] = []
     size = 0
     cursor = None
-    async with aclosing(selected(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
+    async with aclosing(select_tasks(selection, TaskState if selection.ids else FINAL, request, service)) as batches:
         async for batch in batches:
             rows = [row for row in batch if row.state in FINAL or is_array(row.id)]  # A sweep need not be finished.
             # Results and output are not needed, and may be large.
@@ -102,75 +102,77 @@ async def _find_retryable(
 
 
 async def _submit_retries(
-    rows: list[TaskRow], request: ApiRequest, service: Service, wanted: RetryRequest, cursor: bytes | None = None
+    rows: list[TaskRow], request: ApiRequest, service: Service, retry_request: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
     """Resubmit these tasks. Raises Conflict if they were selected by ID and nothing is left to run."""
-    are_named = bool(wanted.ids)
+    is_by_id = bool(retry_request.ids)
     each = service.time_slicer.each
-    earlier = await _already_made(request, service)
-    repeats = RetryBuilder(request, service, earlier, wanted)
-    why, not_retried = await _collect(rows, repeats, service, are_named=are_named)
-    if why and are_named and not (earlier or repeats.new):
-        raise Conflict(why)
-    await repeats.inherit_states()
-    new = await repeats.link_dependencies()
+    earlier = await _already_created(request, service)
+    builder = RetryBuilder(request, service, earlier, retry_request)
+    skip_reason, not_retried = await _collect_retries(rows, builder, service, is_by_id=is_by_id)
+    if skip_reason and is_by_id and not (earlier or builder.new):
+        raise Conflict(skip_reason)
+    await builder.inherit_states()
+    new = await builder.link_dependencies()
     if new:
         tasks = await each(lambda pair: NewTask(*pair, encode(pair[1])), new)
-        tasks += notifications_for(tasks, but=await repeats.with_coming_message())
-        await protect_only_states(repeats.new.values(), service)
+        tasks += notifications_for(tasks, exclude=await builder.arrays_with_pending_notification())
+        await protect_resume_directories(builder.new.values(), service)
         await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
     retries = earlier + new
-    with_old_files = [
-        task_id for task_id, spec in retries if has_sent_files(spec) and spec.retry_of not in repeats.replacements
+    with_original_files = [
+        task_id for task_id, spec in retries if has_input_archives(spec) and spec.retry_of not in builder.replacements
     ]
     retried = RetriedTasks(
         ids=await each(lambda pair: id_text(pair[0]), retries),
         cursor=id_text(cursor) if cursor is not None else None,
         retry_of=await each(lambda pair: id_text(pair[1].retry_of), retries),
-        old_files=await each(id_text, with_old_files),
-        without_state=repeats.without_state,
-        without_upstream=repeats.without_upstream,
-        added=await each(id_text, [task_id for task_id, _ in retries if task_id not in repeats.selected]),
+        old_files=await each(id_text, with_original_files),
+        without_state=builder.without_state,
+        without_upstream=builder.without_upstream,
+        added=await each(id_text, [task_id for task_id, _ in retries if task_id not in builder.selected]),
         not_retried=not_retried,
-        ongoing=await each(id_text, sorted(repeats.ongoing)),
+        ongoing=await each(id_text, sorted(builder.ongoing)),
     )
-    return answer(retried, did=f"made {some_tasks(retried.ids)}")
+    return json_response(retried, audit_note=f"made {summarize_ids(retried.ids)}")
 
 
-async def _collect(
-    rows: list[TaskRow], builder: RetryBuilder, service: Service, *, are_named: bool
+async def _collect_retries(
+    rows: list[TaskRow], builder: RetryBuilder, service: Service, *, is_by_id: bool
 ) -> tuple[str, list[SkippedDependent]]:
     """Add retries of these tasks, their failed prerequisites, and their cancelled dependents.
 
     Returns the reason why a selected task was skipped (or ""), and the dependents that are not retried.
     """
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
-    skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], are_named=are_named)
+    skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)
     related = RelatedTasks(builder, service)
     await related.add_prerequisites()
     not_retried = await related.add_dependents()
-    if are_named:
+    if is_by_id:
         await related.check_prerequisites()
     notifications = [
-        row for row in rows if row.type == NOTIFY and (are_named or row.state not in (SUCCEEDED, CANCELLED))
+        row for row in rows if row.type == NOTIFY and (is_by_id or row.state not in (SUCCEEDED, CANCELLED))
     ]
     builder.add_notifications({row.id: decode_spec(row.spec) for row in notifications})
     return skip_reason, not_retried
 
 
-async def _already_made(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
+async def _already_created(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:
     """Return the tasks that an earlier delivery of this request already created.
 
     A request is resent after a failover. Its IDs are consecutive, so they are probed until none is found.
     """
     ids = RequestIds(request.first_id, service.node.now_utc())
-    made: list[tuple[bytes, TaskSpec]] = []
+    created: list[tuple[bytes, TaskSpec]] = []
     size = 1
     while True:
-        wanted = [ids.id(len(made) + place) for place in range(size)]
-        rows = await service.tasks.rows(wanted + [array for task_id in wanted for array in array_ids(task_id, service)])
+        candidate_ids = [ids.id(len(created) + offset) for offset in range(size)]
+        rows = await service.tasks.rows(
+            candidate_ids + [array for task_id in candidate_ids for array in array_ids(task_id, service)]
+        )
         if not rows:
-            return made
-        made += [(row.id, decode_spec(row.spec)) for row in rows]
-        size = ROWS_AT_ONCE
+            return created
+        created += [(row.id, decode_spec(row.spec)) for row in rows]
+        size = ROW_BATCH_SIZE
         await asyncio.sleep(0)

@@ -14,17 +14,17 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode, encode, has_list, split_list
+from taskd.api.bodies import decode, encode, is_list, json_response, split_list
 from taskd.api.ids import RequestIds, run_ids
-from taskd.api.parameters import TextLine, parsed
+from taskd.api.parameters import TextParameter, parse_field
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import array_ids
-from taskd.api.submit.dependencies import WHOLE_TASKS
+from taskd.api.submit.dependencies import ATOMIC_TASKS_MAX
 from taskd.api.submit.notifications import notifications_for
-from taskd.api.submit.validate import new_tasks
+from taskd.api.submit.validate import build_new_tasks
 from taskd.api.sweeps import Sweeps
-from taskd.core.events import NewTask, RunLeftOut
+from taskd.core.events import NewTask, RunNotStarted
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
@@ -32,9 +32,9 @@ from taskd.protocol.messages import METADATA_BYTES_MAX, MetadataRow, Role, id_te
 from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
 from taskd.schema.tasks import Accepted, Submission
 from taskd.util.formats.cron import check_steps, find_next, find_zone, next_after
-from taskd.util.formats.values import duration_s
+from taskd.util.formats.values import parse_duration_s
 
-OWNER = TextLine("owner", "The schedule's owner (administrators only)", 255)
+OWNER = TextParameter("owner", "The schedule's owner (administrators only)", 255)
 
 _NAME = re.compile(r"\w[\w.@-]{0,62}")
 _request = msgspec.json.Decoder(ScheduleRequest)
@@ -49,18 +49,20 @@ _log = logging.getLogger("taskd.api")
 async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
     """The caller's schedules. Administrators get the schedules of all users."""
     caller = request.caller
-    rows = [row for row in service.cluster.metadata.of("schedule") if caller.is_admin or row.owner == caller.user]
+    rows = [
+        row for row in service.cluster.metadata.rows_of_kind("schedule") if caller.is_admin or row.owner == caller.user
+    ]
     rows.sort(key=lambda row: (row.name, row.owner))
     views = []
     for row in rows:
         await service.time_slicer.wait()  # Computing a schedule's next run time may take milliseconds.
         views.append(await _view(row, service))
-    return answer(ScheduleList(views))
+    return json_response(ScheduleList(views))
 
 
 async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """One schedule."""
-    return answer(await _view(_find_schedule(request, service), service))
+    return json_response(await _view(_find_schedule(request, service), service))
 
 
 async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
@@ -69,31 +71,33 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     owner = _requested_owner(request)
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: a name consists of up to 63 letters, digits, dots, hyphens and underscores")
-    asked = decode(_request, request.body)
-    schedule = await _validated_schedule(asked, owner, request, service)
+    requested = decode(_request, request.body)
+    schedule = await _validated_schedule(requested, owner, request, service)
     row = service.cluster.metadata.get("schedule", owner, name)
     before = _stored_schedule(row) if row is not None else None
     if owner != request.caller.user:
-        schedule = _with_tasks_of_owner(schedule, before, owner)
-    if before is not None and asked.paused is msgspec.UNSET:
+        schedule = _with_owners_tasks(schedule, before, owner)
+    if before is not None and requested.paused is msgspec.UNSET:
         schedule = replace(schedule, paused=before.paused)
-    schedule = _with_rights(schedule, before, owner, request, service)
+    schedule = _with_origin_and_access(schedule, before, owner, request, service)
     if row is not None and before is not None:
         # An unchanged schedule is not rewritten, unless a wrong clock left its timestamps in the future.
         watermark = service.cluster.metadata.watermark(owner, watermark_name("dealt", row))
         is_in_future = before.is_in_future(watermark, service.node.now_utc())
-        is_unchanged = replace(before, since_utc=schedule.since_utc, ran_utc=0.0) == schedule
+        is_unchanged = replace(before, since_utc=schedule.since_utc, last_run_utc=0.0) == schedule
         if is_unchanged and not is_in_future:
-            return answer(await _view(row, service))
-        schedule = replace(schedule, ran_utc=0.0 if is_in_future else _last_run_utc(row, before, service))
+            return json_response(await _view(row, service))
+        schedule = replace(schedule, last_run_utc=0.0 if is_in_future else _last_run_utc(row, before, service))
     value = encode(schedule)
     if len(value) > METADATA_BYTES_MAX:
         raise TooLarge(f"a schedule is limited to {METADATA_BYTES_MAX >> 10} KiB: move the rest into a file")
     await service.cluster.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
-    return answer(await _view(_find_schedule(request, service), service), did=f"set the schedule {name} of {owner}")
+    return json_response(
+        await _view(_find_schedule(request, service), service), audit_note=f"set the schedule {name} of {owner}"
+    )
 
 
-def _with_tasks_of_owner(schedule: Schedule, before: Schedule | None, owner: str) -> Schedule:
+def _with_owners_tasks(schedule: Schedule, before: Schedule | None, owner: str) -> Schedule:
     """Return another user's edit of a schedule, with the tasks as `owner` wrote them. Raises Forbidden if they
     differ.
     """
@@ -110,7 +114,7 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     row = _find_schedule(request, service)
     view = await _view(row, service)
     await service.cluster.set_metadata("schedule", row.owner, row.name, b"")
-    return answer(view, did=f"removed the schedule {row.name} of {row.owner}")
+    return json_response(view, audit_note=f"removed the schedule {row.name} of {row.owner}")
 
 
 async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
@@ -118,18 +122,18 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     row = _find_schedule(request, service)
     RequestIds(request.first_id, service.node.now_utc())  # Rejects an ID from a clock that is far ahead.
     schedule = _stored_schedule(row)
-    if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
-        if not schedule.paused_because:
+    if reason := schedule.paused_reason or await _access_revocation_reason(schedule.access, service):
+        if not schedule.paused_reason:
             await _pause(row, reason, service)
-        which = f"{row.name} --owner {row.owner}"
+        selector = f"{row.name} --owner {row.owner}"
         raise Conflict(
-            f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {which}`, "
-            f"then run: taskd schedule resume {which}"
+            f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {selector}`, "
+            f"then run: taskd schedule resume {selector}"
         )
     at_utc = int.from_bytes(request.first_id[:6]) / 1000
     run = ScheduledRun(row.owner, row.name, row.commit_id, at_utc, is_due=False)
     accepted = await _submit(run, row, service, request.origin)
-    return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
+    return json_response(accepted, audit_note=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
 
 
 def _requested_owner(request: ApiRequest) -> str:
@@ -148,14 +152,16 @@ def _find_schedule(request: ApiRequest, service: Service) -> MetadataRow:
     row = service.cluster.metadata.get("schedule", owner, name)
     if row is not None:
         return row
-    who = "you have" if owner == request.caller.user else f"{owner} has"
+    subject = "you have" if owner == request.caller.user else f"{owner} has"
     hint = "list them: taskd schedule list"
     others = [
-        row.owner for row in service.cluster.metadata.of("schedule") if row.name == name and request.caller.is_admin
+        row.owner
+        for row in service.cluster.metadata.rows_of_kind("schedule")
+        if row.name == name and request.caller.is_admin
     ]
     if others:
         hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
-    raise NotFound(f"{who} no schedule {name}; {hint}")
+    raise NotFound(f"{subject} no schedule {name}; {hint}")
 
 
 def _stored_schedule(row: MetadataRow) -> Schedule:
@@ -165,7 +171,7 @@ def _stored_schedule(row: MetadataRow) -> Schedule:
     if b'"at_once"' not in body:
         return schedule
     tasks = [_migrated_task(task) for task in split_list(body)]
-    return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if has_list(body) else tasks[0])
+    return replace(schedule, tasks=msgspec.Raw(encode(tasks)) if is_list(body) else tasks[0])
 
 
 def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
@@ -177,49 +183,53 @@ def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
     return msgspec.Raw(encode({**fields, "array": array}))
 
 
-async def _validated_schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
+async def _validated_schedule(
+    requested: ScheduleRequest, owner: str, request: ApiRequest, service: Service
+) -> Schedule:
     """Build the Schedule for a request, validating everything that can be checked before the first run.
 
     Its tasks are validated with dummy IDs, and their files are retained from now on. Raises InvalidRequest, TooLarge,
     FilesMissing.
     """
-    every_s = round(parsed(duration_s, asked.every, "every") if isinstance(asked.every, str) else asked.every)
-    if bool(asked.cron) == bool(every_s):
+    every_s = round(
+        parse_field(parse_duration_s, requested.every, "every") if isinstance(requested.every, str) else requested.every
+    )
+    if bool(requested.cron) == bool(every_s):
         raise InvalidRequest(
             "specify either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron"
         )
-    parsed(find_zone, asked.zone, "zone")
-    if asked.cron:
-        parsed(lambda cron: find_next(cron, asked.zone, service.node.now_utc()), asked.cron, "cron")
-        parsed(check_steps, asked.cron, "cron")
-    body = bytes(asked.tasks)
-    if len(split_list(body)) > WHOLE_TASKS:
-        raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted atomically")
+    parse_field(find_zone, requested.zone, "zone")
+    if requested.cron:
+        parse_field(lambda cron: find_next(cron, requested.zone, service.node.now_utc()), requested.cron, "cron")
+        parse_field(check_steps, requested.cron, "cron")
+    body = bytes(requested.tasks)
+    if len(split_list(body)) > ATOMIC_TASKS_MAX:
+        raise TooLarge(f"a schedule has at most {ATOMIC_TASKS_MAX} tasks, because each run is accepted atomically")
     submission = _submit_request(body, owner, request.origin)
-    await service.tasks.protect_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
+    await service.tasks.protect_files(await build_new_tasks(submission, service, lambda index: index.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest("the schedule sets this field for each run", field="id" if task.id else "at")
     return Schedule(
         int(service.node.now_utc()),
-        asked.tasks,
-        " ".join(asked.cron.split()),
+        requested.tasks,
+        " ".join(requested.cron.split()),
         every_s,
-        asked.zone,
-        missed=asked.missed,
-        overlap=asked.overlap,
-        paused=asked.paused is True,
+        requested.zone,
+        missed=requested.missed,
+        overlap=requested.overlap,
+        paused=requested.paused is True,
         origin=request.origin,
     )
 
 
-def _access_of(request: ApiRequest, service: Service) -> Access:
+def _request_access(request: ApiRequest, service: Service) -> Access:
     """Return the node, user and token through which this request was accepted. The key is not set."""
     node_id = service.node.node_id if request.relayed_by is None else request.relayed_by
     return Access(node_id, request.caller.user, request.caller.token)
 
 
-def _with_rights(
+def _with_origin_and_access(
     schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
 ) -> Schedule:
     """Return the schedule with its origin and access updated for this request.
@@ -230,12 +240,12 @@ def _with_rights(
     origin = _least_trusted(request.origin, before.origin) if before is not None else request.origin
     schedule = replace(schedule, origin=origin)
     # During key rotation, the request may have used the older key.
-    access = replace(_access_of(request, service), key=service.node.key_ids()[-1] if origin == "worker" else "")
+    access = replace(_request_access(request, service), key=service.node.key_ids()[-1] if origin == "worker" else "")
     if before is None or before.access is None:
         return replace(schedule, access=access)
-    if before.paused_because and schedule.paused:
-        return replace(schedule, access=before.access, paused_because=before.paused_because)
-    if before.paused_because:  # The user who resumes the schedule takes responsibility for it.
+    if before.paused_reason and schedule.paused:
+        return replace(schedule, access=before.access, paused_reason=before.paused_reason)
+    if before.paused_reason:  # The user who resumes the schedule takes responsibility for it.
         return replace(schedule, access=access)
     if not _are_same_tasks(before.tasks, schedule.tasks):
         return replace(schedule, access=access)
@@ -265,9 +275,9 @@ def _least_trusted(origin: Role, other: Role) -> Role:
 async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     """Build a schedule's view, with its next run, the state of its last run, and any run skipped since then."""
     schedule = _stored_schedule(row)
-    dealt_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
+    handled_utc = max(service.cluster.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_utc)
     last_utc = _last_run_utc(row, schedule, service)
-    states = await _states_of_run(row, schedule, last_utc, service) if last_utc else {}
+    states = await _run_task_states(row, schedule, last_utc, service) if last_utc else {}
     if open_arrays := [task_id for task_id, state in states.items() if state == TaskState.OPEN]:
         sweeps = Sweeps(service)
         states |= {
@@ -292,21 +302,21 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
         paused=schedule.paused,
         name=row.name,
         owner=row.owner,
-        next=None if schedule.paused else schedule.next_after(dealt_utc, next_after),
+        next=None if schedule.paused else schedule.next_after(handled_utc, next_after),
         last=last_utc or None,
         last_id=id_text(min(states)) if states else "",
-        last_state="" if state is None else TaskState(state).word,
+        last_state="" if state is None else TaskState(state).display_name,
         skipped=skipped,
         skipped_reason=reason,
         origin=schedule.origin,
-        paused_reason=schedule.paused_because,
+        paused_reason=schedule.paused_reason,
     )
 
 
 # -- Runs --------------------------------------------------------------------------------------------------------------
 
 
-async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
+async def start_run(run: ScheduledRun, service: Service) -> RunNotStarted | None:
     """Submit the tasks of a due run. If the run is skipped or fails, return the reason.
 
     Returns None if the run started, the schedule was paused, or the leader should retry later.
@@ -316,25 +326,25 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
         return None
     try:
         schedule = _stored_schedule(row)
-        if reason := await _why_access_ended(schedule.access, service):
+        if reason := await _access_revocation_reason(schedule.access, service):
             await _pause(row, reason, service)
             return None
         if schedule.overlap == "skip" and run.last_utc:
-            states = await _states_of_run(row, schedule, run.last_utc, service)
+            states = await _run_task_states(row, schedule, run.last_utc, service)
             if any(state < SUCCEEDED and state != TaskState.DEFERRED for state in states.values()):
-                return RunLeftOut(run, "skipped", OVERLAPS)
+                return RunNotStarted(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
     except TaskdError as error:
-        is_temporary = error.status >= 500 or error.status == 429  # 429: too many requests
-        if not is_temporary:
-            return RunLeftOut(run, "failed", error.message)
+        is_transient = error.status >= 500 or error.status == 429  # 429: too many requests
+        if not is_transient:
+            return RunNotStarted(run, "failed", error.message)
     except Exception:
         _log.exception("a run of the schedule %s failed", run.name)
-        return RunLeftOut(run, "failed", "something went wrong inside taskd; its log has the details")
+        return RunNotStarted(run, "failed", "something went wrong inside taskd; its log has the details")
     return None
 
 
-async def _why_access_ended(access: Access | None, service: Service) -> str:
+async def _access_revocation_reason(access: Access | None, service: Service) -> str:
     """Return why the user, token or key behind a schedule is no longer accepted, or "" if it still is."""
     if access is None:
         return ""
@@ -353,7 +363,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     if service.cluster.metadata.get("schedule", row.owner, row.name) != row:
         return
     schedule = _stored_schedule(row)
-    paused = replace(schedule, paused=True, paused_because=reason, ran_utc=_last_run_utc(row, schedule, service))
+    paused = replace(schedule, paused=True, paused_reason=reason, last_run_utc=_last_run_utc(row, schedule, service))
     await service.cluster.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
@@ -362,8 +372,8 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
     schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
-    plain_tasks = await new_tasks(request, service, _id_makers(row, run.at_utc, service)[0])
-    tasks = await service.time_slicer.each(_marked_as_scheduled, plain_tasks)
+    base_tasks = await build_new_tasks(request, service, _id_generators(row, run.at_utc, service)[0])
+    tasks = await service.time_slicer.each(_marked_as_scheduled, base_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)
     existing = sum(task.id in receipt.known for task in tasks)
@@ -380,23 +390,26 @@ def _submit_request(body: bytes, owner: str, origin: Role) -> ApiRequest:
     return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, is_admin=False), body, origin=origin)
 
 
-def _id_makers(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
+def _id_generators(row: MetadataRow, at_utc: float, service: Service) -> list[Callable[[int], bytes]]:
     """Return the functions that generate a run's task IDs: for the current cluster key, then for the previous one."""
     return [run_ids(digest, at_utc).id for digest in service.node.digests(f"{row.owner}\0{row.name}\0{at_utc:.3f}")]
 
 
 def _last_run_utc(row: MetadataRow, schedule: Schedule, service: Service) -> float:
     """Return the time of the last run, or 0 if there was none."""
-    return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
+    return service.cluster.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.last_run_utc
 
 
-async def _states_of_run(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
+async def _run_task_states(row: MetadataRow, schedule: Schedule, at_utc: float, service: Service) -> dict[bytes, int]:
     """Return the states of the tasks of the run at `at_utc`, by ID.
 
     A run's IDs are not stored, so all possible IDs are recomputed, including those of arrays.
     """
-    wanted = []
-    for id_of in _id_makers(row, at_utc, service):
-        for place, part in enumerate(split_list(bytes(schedule.tasks))):
-            wanted += [id_of(place), *(array_ids(id_of(place), service) if b'"array"' in bytes(part) else ())]
-    return await service.tasks.states(wanted)
+    candidate_ids = []
+    for id_of in _id_generators(row, at_utc, service):
+        for index, task_json in enumerate(split_list(bytes(schedule.tasks))):
+            candidate_ids += [
+                id_of(index),
+                *(array_ids(id_of(index), service) if b'"array"' in bytes(task_json) else ()),
+            ]
+    return await service.tasks.states(candidate_ids)

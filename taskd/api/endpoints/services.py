@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer, decode, error_body
-from taskd.api.parameters import Span, TextLine
-from taskd.api.restrictions import check_registration, may_not_register, may_use_type
+from taskd.api.bodies import decode, error_body, json_response
+from taskd.api.parameters import DurationParameter, TextParameter
+from taskd.api.restrictions import check_registration, may_use_type, registration_forbidden_error
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
-from taskd.api.visibility import viewer
+from taskd.api.visibility import visible_owner
 from taskd.config.services import InvalidDeclaration, read_declaration
 from taskd.errors import Conflict, Forbidden, InvalidRequest
 from taskd.schema.services import URL_CHARS_MAX, InstanceView, ServiceList, ServiceRequest
@@ -18,16 +18,16 @@ from taskd.util.formats.urls import is_http_url
 
 DRAIN_WAIT_S = 60.0
 
-OWNER = TextLine("owner", "For administrators: act as this user of [api.restricted_users]", 255)
-URL = TextLine("url", "Affect only the instance with this URL, not a successor with the same name", URL_CHARS_MAX)
-WAIT = Span("wait", f"How long to wait for in-flight calls; default {DRAIN_WAIT_S:.0f} s", WAIT_S_MAX)
+OWNER = TextParameter("owner", "For administrators: act as this user of [api.restricted_users]", 255)
+URL = TextParameter("url", "Affect only the instance with this URL, not a successor with the same name", URL_CHARS_MAX)
+WAIT = DurationParameter("wait", f"How long to wait for in-flight calls; default {DRAIN_WAIT_S:.0f} s", WAIT_S_MAX)
 
 _service_request = msgspec.json.Decoder(ServiceRequest)
 
 
 async def register(request: ApiRequest, service: Service) -> ApiResponse:
     """Register a service with this machine's worker, or replace its declaration."""
-    owner = _owner(request)
+    owner = _acting_owner(request)
     fields = msgspec.to_builtins(decode(_service_request, request.body))
     try:
         declaration = read_declaration(request.argument, fields)
@@ -37,14 +37,14 @@ async def register(request: ApiRequest, service: Service) -> ApiResponse:
         check_registration(owner, declaration, service.restricted_users)
     registry = service.node.registrations
     if registry is None:
-        return await service.node.ask_local_worker(_on_behalf_of(owner, request), 0.0)
+        return await service.node.forward_to_local_worker(_on_behalf_of(owner, request), 0.0)
     registered = await registry.register(request.argument, declaration, owner)
-    return answer(registered, did=f"registered the service {registered.name} at {registered.url}")
+    return json_response(registered, audit_note=f"registered the service {registered.name} at {registered.url}")
 
 
 async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
     """Stop sending calls to a service, and respond when its in-flight calls have finished."""
-    owner = _owner(request)
+    owner = _acting_owner(request)
     url = URL.read(request.query)
     if URL.name in request.query and not is_http_url(url):
         raise InvalidRequest("must be the URL with which the service was registered", field=URL.name)
@@ -53,18 +53,18 @@ async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
         wait_s = DRAIN_WAIT_S
     registry = service.node.registrations
     if registry is None:
-        return await service.node.ask_local_worker(_on_behalf_of(owner, request), wait_s)
-    did = f"deregistered the service {request.argument}"
+        return await service.node.forward_to_local_worker(_on_behalf_of(owner, request), wait_s)
+    audit_note = f"deregistered the service {request.argument}"
     try:
         result = await registry.deregister(request.argument, url, owner, wait_s)
     except Conflict as error:
         if not error.details.get("removed"):
             raise
-        return ApiResponse(error.status, body=error_body(error), did=did)
-    return answer(result, did=did if result.removed else "")
+        return ApiResponse(error.status, body=error_body(error), audit_note=audit_note)
+    return json_response(result, audit_note=audit_note if result.removed else "")
 
 
-def _owner(request: ApiRequest) -> str:
+def _acting_owner(request: ApiRequest) -> str:
     """Return the restricted user that a request acts for, or "" for an administrator. Raises Forbidden."""
     caller = request.caller
     if caller.is_remote or caller.is_task:
@@ -73,7 +73,7 @@ def _owner(request: ApiRequest) -> str:
     if caller.is_admin:
         return owner
     if not caller.allowlists:
-        raise may_not_register(caller.user)
+        raise registration_forbidden_error(caller.user)
     if owner not in ("", caller.user):
         raise Forbidden("only administrators may act as another user", field=OWNER.name)
     return caller.user
@@ -89,14 +89,14 @@ async def list_services(request: ApiRequest, service: Service) -> ApiResponse:
     caller = request.caller
     found = await service.cluster.services()
     if caller.is_admin:
-        return answer(found)
+        return json_response(found)
     instances = [_visible_instance(instance, caller) for instance in found.instances]
     found = replace(
         found,
         types=[view for view in found.types if may_use_type(caller, view.type)],
         instances=[instance for instance in instances if instance.types],
     )
-    return answer(found if viewer(caller, service) is None else _without_activity(found))
+    return json_response(found if visible_owner(caller, service) is None else _without_activity(found))
 
 
 def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import secrets
 
-from taskd.api.bodies import answer
-from taskd.api.directories import find_own_command
+from taskd.api.bodies import json_response
+from taskd.api.directories import find_callers_command
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL
 from taskd.core.tasks.spec import TaskState, decode_record
@@ -17,12 +17,12 @@ from taskd.schema.tasks import NewStream
 
 async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
     """Have the task's shim connect to a new stream, and respond with the stream's secret name."""
-    row = await find_own_command(request, service)
+    row = await find_callers_command(request, service)
     if request.caller.is_remote or request.caller.token:  # A standby relays only the token's ID.
         raise Forbidden("a task cannot be entered over HTTPS: log in to a cluster machine, for example with ssh")
     attempt = decode_record(row.record).open_attempt
     if attempt is None:
-        raise Conflict(f"the task is not running: its state is {TaskState(row.state).word}")
+        raise Conflict(f"the task is not running: its state is {TaskState(row.state).display_name}")
     worker = next((node for node in service.cluster.nodes() if node.node_id == attempt.worker), None)
     if worker is not None:
         check_allows_exec(worker)
@@ -32,7 +32,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
             "the task's worker is not connected, or cannot reach the leader's file port",
             details={"node": service.cluster.node_name(attempt.worker)},
         )
-    return answer(NewStream(stream, worker.name), did=f"entered task {id_text(row.id)} on {worker.name}")
+    return json_response(NewStream(stream, worker.name), audit_note=f"entered task {id_text(row.id)} on {worker.name}")
 
 
 def check_allows_exec(worker: NodeView) -> None:

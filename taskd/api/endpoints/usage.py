@@ -7,19 +7,19 @@ from functools import partial
 from typing import cast, get_args
 
 from taskd.api.bodies import encode
-from taskd.api.parameters import Choice, TextLine, parsed
+from taskd.api.parameters import Choice, TextParameter, parse_field
 from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.visibility import viewer
+from taskd.api.visibility import visible_owner
 from taskd.errors import InvalidRequest
 from taskd.schema.usage import UsageReport, UsageRow
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
 from taskd.util.formats.natural_order import natural_key
-from taskd.util.formats.values import format_duration, format_instant, past_instant_utc
+from taskd.util.formats.values import format_duration, format_instant, parse_past_time_utc
 
-SINCE = TextLine(
+SINCE = TextParameter(
     "since", "Start of the period: a duration before now such as 30d, or ISO 8601 with a time zone. Default: 7d", 64
 )
-UNTIL = TextLine("until", "End of the period, in the same format. Default: now", 64)
+UNTIL = TextParameter("until", "End of the period, in the same format. Default: now", 64)
 BY = Choice("by", "How to group the rows", get_args(GroupBy), "user")
 
 SINCE_DEFAULT = "7d"
@@ -32,25 +32,27 @@ GIB = 1 << 30
 async def usage(request: ApiRequest, service: Service) -> ApiResponse:
     """The resources that stored tasks reserved and used between two times."""
     now_utc = service.node.now_utc()
-    read_time = partial(past_instant_utc, now_utc=now_utc)
-    since_utc = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
-    until_utc = min(now_utc, parsed(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
+    read_time = partial(parse_past_time_utc, now_utc=now_utc)
+    since_utc = parse_field(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
+    until_utc = min(now_utc, parse_field(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
     if since_utc >= until_utc:
         raise InvalidRequest(f"the start must be before the end, {format_instant(until_utc)}", field=SINCE.name)
     by = cast(GroupBy, BY.read(request.query))
-    query = UsageQuery(since_utc, until_utc, by, viewer(request.caller, service) or "", service.cluster.worker_sizes())
+    query = UsageQuery(
+        since_utc, until_utc, by, visible_owner(request.caller, service) or "", service.cluster.worker_sizes()
+    )
     # Stream the response, because a relaying node does not wait minutes for a response to start.
-    return ApiResponse(stream=_answer(query, now_utc, service))
+    return ApiResponse(stream=_report_chunks(query, now_utc, service))
 
 
-async def _answer(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
+async def _report_chunks(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
     """Yield an empty chunk once the store responds, then the report as JSON."""
     totals = _UsageTotals(service)
-    part = await service.tasks.usage(query, b"")
+    usage_slice = await service.tasks.usage(query, b"")
     yield b""
-    while part.last_id is not None:
-        totals.add(part)
-        part = await service.tasks.usage(query, part.last_id)
+    while usage_slice.last_id is not None:
+        totals.add(usage_slice)
+        usage_slice = await service.tasks.usage(query, usage_slice.last_id)
     yield encode(await totals.report(query, now_utc))
 
 
@@ -63,25 +65,27 @@ class _UsageTotals:
         self._total = UsageSums()
         self._first_end_utc: float | None = None
 
-    def add(self, part: UsageSlice) -> None:
-        for key, sums in part.groups.items():
+    def add(self, usage_slice: UsageSlice) -> None:
+        for key, sums in usage_slice.groups.items():
             name = key if isinstance(key, str) else self._service.cluster.node_name(key)
             if name not in self._groups and len(self._groups) >= ROWS_MAX:
                 name = OTHERS
             self._groups.setdefault(name, UsageSums()).add(sums)
             self._total.add(sums)
-        if part.first_end_utc is not None:
-            self._first_end_utc = min(part.first_end_utc, self._first_end_utc or part.first_end_utc)
+        if usage_slice.first_finished_utc is not None:
+            self._first_end_utc = min(
+                usage_slice.first_finished_utc, self._first_end_utc or usage_slice.first_finished_utc
+            )
 
     async def report(self, query: UsageQuery, now_utc: float) -> UsageReport:
         """Build the report, sorted by reserved CPU hours (highest first), with warnings about what may be missing."""
         groups = self._groups
         rows = await self._service.time_slicer.each(
-            lambda name: _row(name, groups[name]), sorted(groups, key=natural_key)
+            lambda name: _usage_row(name, groups[name]), sorted(groups, key=natural_key)
         )
         rows.sort(key=lambda row: row.cpu_hours_reserved, reverse=True)
-        complete_since_utc, why_incomplete = self._complete_since(query.since_utc, now_utc)
-        warnings = [why_incomplete] if why_incomplete else []
+        complete_since_utc, incomplete_warning = self._complete_since(query.since_utc, now_utc)
+        warnings = [incomplete_warning] if incomplete_warning else []
         if query.owner:
             warnings.append(f"Only the tasks of {query.owner} are counted. Administrators see those of all users.")
         if self._total.estimated_attempts:
@@ -89,7 +93,7 @@ class _UsageTotals:
                 f"{self._total.estimated_attempts:,} of the attempts ran on machines whose size is no longer known. "
                 "They count as one reserved CPU, unless they requested more."
             )
-        total = _row("total", self._total)
+        total = _usage_row("total", self._total)
         owner = query.owner or None
         return UsageReport(query.since_utc, query.until_utc, query.by, rows, total, complete_since_utc, owner, warnings)
 
@@ -114,7 +118,7 @@ class _UsageTotals:
         return complete_since_utc, ""
 
 
-def _row(name: str, sums: UsageSums) -> UsageRow:
+def _usage_row(name: str, sums: UsageSums) -> UsageRow:
     """Build one report row, in hours. Used CPU time or memory is None if no attempt was measured."""
     is_cpu_unknown = 0 < sums.attempts == sums.cpu_unknown_attempts
     is_memory_unknown = 0 < sums.attempts == sums.memory_unknown_attempts

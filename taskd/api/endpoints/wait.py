@@ -13,15 +13,15 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.bodies import LINES, decode, encode, encode_lines, error_line
+from taskd.api.bodies import NDJSON, decode, encode, encode_lines, error_line
 from taskd.api.ids import parse_id
-from taskd.api.parameters import Span
-from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
+from taskd.api.parameters import DurationParameter
+from taskd.api.selection import ROW_BATCH_SIZE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.sweep_watch import watch_all
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import result_with_worker, results_of
-from taskd.api.unwritten_entries import rows_of
+from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
 from taskd.core.batches import batches
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
@@ -34,14 +34,14 @@ from taskd.util.formats.limits import WAIT_S_MAX
 # For longer waits the response starts early, so that proxies do not mistake the silence for a dead connection.
 SILENCE_S_MAX = 60.0
 RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one response. Streams have no limit.
-COUNT_S = 1.0  # Interval between progress lines, for an array or a single awaited task.
-HELD_UP_S = 10.0  # How often to check for delayed tasks while there are none.
-COUNTED_MAX = 100  # Arrays per request that get progress lines.
-RESULTS_AT_ONCE = 256
-PART_BYTES_MAX = 1 << 20  # Total report size per chunk. A chunk stays in memory until the client reads it.
+PROGRESS_INTERVAL_S = 1.0  # Interval between progress lines, for an array or a single awaited task.
+DELAY_CHECK_S = 10.0  # How often to check for delayed tasks while there are none.
+PROGRESS_TASKS_MAX = 100  # Arrays per request that get progress lines.
+RESULTS_PER_CHUNK = 256
+CHUNK_BYTES_MAX = 1 << 20  # Total report size per chunk. A chunk stays in memory until the client reads it.
 
 WAIT_PATH = "/v1/tasks/wait"
-WAIT = Span("wait", "Wait up to this long for the task to finish, and return its state", WAIT_S_MAX)
+WAIT = DurationParameter("wait", "Wait up to this long for the task to finish, and return its state", WAIT_S_MAX)
 
 _wait_request = msgspec.json.Decoder(WaitRequest)
 
@@ -55,17 +55,17 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
     row = await Sweeps(service).with_sweep_state(await find_row(request, service))
     if TaskState(row.state).is_final or not wait_s:
         return ApiResponse(body=encode(result_with_worker(row, service, request.caller)))
-    return await now_or_later(_later_result(row.id, wait_s, service, request.caller), wait_s)
+    return await buffer_or_stream(_await_result(row.id, wait_s, service, request.caller), wait_s)
 
 
-async def _later_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
+async def _await_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
     """Yield an empty chunk to start the response, then the task's result, or its current state after `wait_s`."""
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
-        async for changes in _ended_batches(watch, wait_s):
+        async for changes in _finished_batches(watch, wait_s):
             yield encode((await results_of(changes[-1:], service, caller))[0])
             return
-    rows = await rows_of([task_id], service)
+    rows = await rows_with_unmaterialized([task_id], service)
     if not rows:
         raise NotFound(f"the task {id_text(task_id)} no longer exists")
     yield encode(result_with_worker(await Sweeps(service).with_sweep_state(rows[0]), service, caller))
@@ -73,25 +73,29 @@ async def _later_result(task_id: bytes, wait_s: float, service: Service, caller:
 
 async def wait(request: ApiRequest, service: Service) -> ApiResponse:
     """Wait for tasks to finish: one response for all, or one line per task."""
-    asked = decode(_wait_request, request.body)
-    if not asked.ids:
+    wait_request = decode(_wait_request, request.body)
+    if not wait_request.ids:
         raise InvalidRequest("there are no tasks to wait for", field="ids")
-    ids = await find_ids(asked.ids, request, service)
-    if asked.stream:
-        return ApiResponse(content_type=LINES, stream=lines(ids, asked.timeout, service, request.caller, b""))
-    return await now_or_later(waited(ids, asked.timeout, service, request.caller, None), asked.timeout)
+    ids = await find_ids(wait_request.ids, request, service)
+    if wait_request.stream:
+        return ApiResponse(
+            content_type=NDJSON, stream=stream_results(ids, wait_request.timeout, service, request.caller, b"")
+        )
+    return await buffer_or_stream(
+        collect_results(ids, wait_request.timeout, service, request.caller, None), wait_request.timeout
+    )
 
 
 def awaited_ids(request: ApiRequest) -> list[bytes] | None:
     """Return the task IDs in a wait request, or None if it has partial IDs, too many IDs, or is invalid."""
     try:
-        asked = decode(_wait_request, request.body)
+        wait_request = decode(_wait_request, request.body)
     except InvalidRequest:
         return None
-    if len(asked.ids) > ROWS_AT_ONCE:
+    if len(wait_request.ids) > ROW_BATCH_SIZE:
         return None
     ids = []
-    for text in asked.ids:
+    for text in wait_request.ids:
         task_id = parse_id(text.lower())
         if task_id is None:
             return None
@@ -99,33 +103,33 @@ def awaited_ids(request: ApiRequest) -> list[bytes] | None:
     return list(dict.fromkeys(ids))
 
 
-def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
+def with_remaining_wait(request: ApiRequest, elapsed_s: float) -> ApiRequest:
     """Return the request with `elapsed_s` subtracted from its timeout, for relaying it to a new leader."""
     text = request.query.get(WAIT.name)
     if text is not None:
-        left_s = max(0.0, (WAIT.read(request.query) or 0.0) - elapsed_s)
-        return replace(request, query={**request.query, WAIT.name: f"{left_s:.3f}"})
+        remaining_s = max(0.0, (WAIT.read(request.query) or 0.0) - elapsed_s)
+        return replace(request, query={**request.query, WAIT.name: f"{remaining_s:.3f}"})
     if request.path != WAIT_PATH:
         return request
-    asked = decode(_wait_request, request.body)
-    return replace(request, body=encode(replace(asked, timeout=max(0.0, asked.timeout - elapsed_s))))
+    wait_request = decode(_wait_request, request.body)
+    return replace(request, body=encode(replace(wait_request, timeout=max(0.0, wait_request.timeout - elapsed_s))))
 
 
-async def now_or_later(parts: AsyncIterator[bytes], wait_s: float) -> ApiResponse:
+async def buffer_or_stream(chunks: AsyncIterator[bytes], wait_s: float) -> ApiResponse:
     """Build a response from chunks that take up to `wait_s` to arrive.
 
     For a short wait they are sent as one body. A long wait is streamed, so that the headers go out immediately and
     proxies do not consider the connection dead.
     """
     if wait_s > SILENCE_S_MAX:
-        return ApiResponse(stream=parts)
-    return ApiResponse(body=b"".join([part async for part in parts]))
+        return ApiResponse(stream=chunks)
+    return ApiResponse(body=b"".join([chunk async for chunk in chunks]))
 
 
 # -- Responses ---------------------------------------------------------------------------------------------------------
 
 
-async def waited(
+async def collect_results(
     ids: list[bytes], wait_s: float, service: Service, caller: Caller, accepted: Accepted | None
 ) -> AsyncIterator[bytes]:
     """Yield an empty chunk once the tasks are known to exist, then one JSON document with their results.
@@ -135,9 +139,9 @@ async def waited(
     changes: dict[bytes, Change] = {}
     size = 0
     with closing(await watch_all(ids, service)) as watch:
-        first = await _already_ended(watch, ids, service)
+        first = await _already_finished(watch, ids, service)
         yield b""
-        async for batch in _ended_batches(watch, wait_s, first):
+        async for batch in _finished_batches(watch, wait_s, first):
             for change in batch:
                 changes[change.id] = change
                 size += change.report_bytes
@@ -146,10 +150,10 @@ async def waited(
         if not watch.open and len(changes) < len(ids):
             raise Stopping()
     await asyncio.sleep(0)  # One pass over 100,000 IDs takes about 10 ms.
-    ended = [changes[task_id] for task_id in ids if task_id in changes]
+    finished = [changes[task_id] for task_id in ids if task_id in changes]
     results: list[TaskResult] = []
-    for start in range(0, len(ended), RESULTS_AT_ONCE):
-        results += await results_of(ended[start : start + RESULTS_AT_ONCE], service, caller)
+    for start in range(0, len(finished), RESULTS_PER_CHUNK):
+        results += await results_of(finished[start : start + RESULTS_PER_CHUNK], service, caller)
     pending = len(ids) - len(results)
     if accepted is None:
         yield encode(Waited(results, pending))
@@ -159,7 +163,7 @@ async def waited(
         )
 
 
-async def lines(
+async def stream_results(
     ids: list[bytes], wait_s: float | None, service: Service, caller: Caller, head: bytes
 ) -> AsyncIterator[bytes]:
     """Yield `head`, then a JSON line with each task's result as it finishes.
@@ -167,30 +171,32 @@ async def lines(
     Other lines report progress, and tasks that are delayed by file transfers or setup. Tasks that do not finish in time
     get no result. If the daemon stops, the last line reports that.
     """
-    missing = len(ids)
+    pending = len(ids)
     clock = asyncio.get_running_loop().time
     progress = _ProgressLines(ids, service, caller)
-    progress_due_at = held_up_due_at = clock()
+    progress_due_at = delay_check_at = clock()
     with closing(await watch_all(ids, service)) as watch:
-        first = await _already_ended(watch, ids, service)
+        first = await _already_finished(watch, ids, service)
         yield head
-        async for changes in _ended_batches(watch, wait_s, first, COUNT_S if progress.watched else HELD_UP_S):
-            missing -= len(changes)
+        async for changes in _finished_batches(
+            watch, wait_s, first, PROGRESS_INTERVAL_S if progress.watched else DELAY_CHECK_S
+        ):
+            pending -= len(changes)
             if progress.watched:
-                ended = {change.id for change in changes}
-                progress.watched = [task_id for task_id in progress.watched if task_id not in ended]
-            for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
-                yield encode_lines(await results_of(list(part), service, caller))
+                finished = {change.id for change in changes}
+                progress.watched = [task_id for task_id in progress.watched if task_id not in finished]
+            for batch in batches(changes, attrgetter("report_bytes"), CHUNK_BYTES_MAX, RESULTS_PER_CHUNK):
+                yield encode_lines(await results_of(list(batch), service, caller))
                 await asyncio.sleep(0)
             if progress.watched and clock() >= progress_due_at:
-                for line in await progress.changes_of_watched():
+                for line in await progress.watched_updates():
                     yield line
-                progress_due_at = clock() + COUNT_S
-            if missing and clock() >= held_up_due_at:
-                for line in await progress.changes_of_held_up():
+                progress_due_at = clock() + PROGRESS_INTERVAL_S
+            if pending and clock() >= delay_check_at:
+                for line in await progress.delayed_updates():
                     yield line
-                held_up_due_at = clock() + (COUNT_S if progress.held_up else HELD_UP_S)
-        if missing and not watch.open:
+                delay_check_at = clock() + (PROGRESS_INTERVAL_S if progress.delayed else DELAY_CHECK_S)
+        if pending and not watch.open:
             yield error_line(Stopping(advice="request the remaining tasks again"))
 
 
@@ -198,14 +204,14 @@ class _ProgressLines:
     """Builds one stream's progress lines. Tracks what was sent, so that only changes produce a line."""
 
     def __init__(self, ids: list[bytes], service: Service, caller: Caller) -> None:
-        self.watched = _with_progress_lines(ids)  # the unfinished tasks whose progress is always reported
-        self.held_up: dict[bytes, ProgressView | None] = {}  # as last sent, by task ID
+        self.watched = _tasks_with_progress(ids)  # the unfinished tasks whose progress is always reported
+        self.delayed: dict[bytes, ProgressView | None] = {}  # as last sent, by task ID
         self._sent_progress: dict[bytes, dict[str, int] | ProgressView | None] = {}  # of the watched tasks
         self._awaited_ids = ids
         self._service = service
         self._caller = caller
 
-    async def changes_of_watched(self) -> list[bytes]:
+    async def watched_updates(self) -> list[bytes]:
         """Return a line for each watched task or sweep whose progress changed."""
         sweeps = Sweeps(self._service)
         current = {task_id: await self._progress(task_id, sweeps) for task_id in self.watched}
@@ -220,63 +226,63 @@ class _ProgressLines:
     async def _progress(self, task_id: bytes, sweeps: Sweeps) -> dict[str, int] | ProgressView | None:
         """Return a task's reported progress, or a sweep's counts by state."""
         if is_array(task_id):
-            return await sweeps.count(await sweeps.of(task_id))
+            return await sweeps.count(await sweeps.of_array(task_id))
         progress = self._service.tasks.reported_progress(task_id)
         if progress is None:
             return None
         return replace(progress, archive=self._service.tasks.uploading_archive(task_id, self._caller))
 
-    async def changes_of_held_up(self) -> list[bytes]:
+    async def delayed_updates(self) -> list[bytes]:
         """Return a line for each task whose delay started, changed or cleared."""
-        ids = await _held_up(self._awaited_ids, self.watched, self._service)
+        ids = await _delayed_tasks(self._awaited_ids, self.watched, self._service)
         current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []
-        for task_id in current | self.held_up:
-            if current.get(task_id) != self.held_up.get(task_id):
+        for task_id in current | self.delayed:
+            if current.get(task_id) != self.delayed.get(task_id):
                 # A task that is no longer delayed gets its normal progress again, or an empty one.
                 progress = current.get(task_id) or self._sent_progress.get(task_id) or ProgressView(None, "")
                 changes.append(encode_lines([{"id": id_text(task_id), "progress": progress}]))
-        self.held_up = current
+        self.delayed = current
         return changes
 
 
-def _with_progress_lines(ids: list[bytes]) -> list[bytes]:
+def _tasks_with_progress(ids: list[bytes]) -> list[bytes]:
     """Return the tasks whose progress a stream reports: its only task, or else its first arrays."""
     if len(ids) == 1:
         return list(ids)
-    return list(filter(is_array, ids))[:COUNTED_MAX]
+    return list(filter(is_array, ids))[:PROGRESS_TASKS_MAX]
 
 
-async def _held_up(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
+async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
     """Return up to PROGRESS_TASKS_MAX awaited tasks or watched sweeps' tasks that are delayed by files or setup."""
-    if not (found := service.tasks.held_up()):
+    if not (found := service.tasks.delayed_tasks()):
         return []
     sweeps = Sweeps(service)
     awaited = set(ids)
     for array in filter(is_array, watched):
-        awaited.update(part.id for part in (await sweeps.of(array)).parts)
-    held_up = []
+        awaited.update(part.id for part in (await sweeps.of_array(array)).arrays)
+    delayed = []
     for task_id, array in found.items():
         if task_id in awaited or array in awaited:
-            held_up.append(task_id)
-    return held_up[:COUNTED_MAX]
+            delayed.append(task_id)
+    return delayed[:PROGRESS_TASKS_MAX]
 
 
-async def _already_ended(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
+async def _already_finished(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
     """Return the results of the tasks that already finished. Raises NotFound if any of `ids` is unknown."""
-    ended = await watch.next(0)
-    if watch.open + len(ended) < len(ids):
-        known = {change.id for change in ended}
-        for start in range(0, len(ids), ROWS_AT_ONCE):
-            known.update(row.id for row in await rows_of(ids[start : start + ROWS_AT_ONCE], service))
+    finished = await watch.next(0)
+    if watch.open + len(finished) < len(ids):
+        known = {change.id for change in finished}
+        for start in range(0, len(ids), ROW_BATCH_SIZE):
+            known.update(row.id for row in await rows_with_unmaterialized(ids[start : start + ROW_BATCH_SIZE], service))
             await asyncio.sleep(0)
-        for place, task_id in enumerate(ids):
+        for index, task_id in enumerate(ids):
             if task_id not in known:
-                raise NotFound(f"there is no task {id_text(task_id)}", field=f"ids[{place}]")
-    return ended
+                raise NotFound(f"there is no task {id_text(task_id)}", field=f"ids[{index}]")
+    return finished
 
 
-async def _ended_batches(
+async def _finished_batches(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
     """Yield `first`, then batches of tasks as they finish, with an empty batch after each idle `pause_s`.
@@ -289,15 +295,15 @@ async def _ended_batches(
     deadline = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
     while True:
         # Read `open` before the next batch, so that a task that finishes in between is not missed.
-        have_all_ended = not watch.open
-        left_s = deadline - clock()
-        if wait_s is None and left_s <= 0:
+        have_all_finished = not watch.open
+        remaining_s = deadline - clock()
+        if wait_s is None and remaining_s <= 0:
             deadline = clock() + WAIT_S_MAX
-            left_s = WAIT_S_MAX
-        changes = await watch.next(0 if have_all_ended else max(0.0, min(left_s, pause_s)))
-        have_all_ended = have_all_ended and not watch.open  # A retry may have extended a sweep.
-        keeps_waiting = left_s > pause_s and not have_all_ended
+            remaining_s = WAIT_S_MAX
+        changes = await watch.next(0 if have_all_finished else max(0.0, min(remaining_s, pause_s)))
+        have_all_finished = have_all_finished and not watch.open  # A retry may have extended a sweep.
+        keeps_waiting = remaining_s > pause_s and not have_all_finished
         if changes or keeps_waiting:
             yield changes
-        elif have_all_ended or left_s <= 0:
+        elif have_all_finished or remaining_s <= 0:
             return

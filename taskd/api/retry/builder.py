@@ -15,31 +15,31 @@ from graphlib import TopologicalSorter
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.conditions import conditions
-from taskd.api.endpoints.checkpoint import find_repairs, without_deleted_copies
+from taskd.api.conditions import merge_conditions
+from taskd.api.endpoints.checkpoint import find_repairs, without_deleted_snapshots
 from taskd.api.ids import RequestIds
-from taskd.api.selection import ROWS_AT_ONCE
+from taskd.api.selection import ROW_BATCH_SIZE
 from taskd.api.service import ApiRequest, Service
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
-from taskd.api.submit.replaced_files import by_task, has_sent_files, with_replaced_files
+from taskd.api.submit.replaced_files import has_input_archives, replacements_by_task_id, with_replaced_files
 from taskd.api.submit.validate import NO_TIME, with_retry_options
 from taskd.api.sweeps import Sweeps
-from taskd.api.unwritten_entries import rows_of
+from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
 from taskd.core.tasks.archives import inherited_states
 from taskd.core.tasks.arrays import (
     BLOCK_ITEMS,
-    count_of,
-    entry_id,
-    has_number,
+    array_index_of,
+    array_size,
+    array_task_id,
+    has_index,
+    indexes_from,
     is_array,
-    is_entry,
-    number_of,
-    numbers_from,
+    is_array_task,
     short_id,
 )
-from taskd.core.tasks.bounds import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.checkpoints import after_repairs, state_for_retry, with_chosen_fallback
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.id_times import max_id_at
+from taskd.core.tasks.size_limits import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -51,7 +51,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.core.tasks.sweeps import Sweep, SweepPart
+from taskd.core.tasks.sweeps import Sweep, SweepArray
 from taskd.errors import Conflict, Forbidden, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import RetryRequest
@@ -64,7 +64,7 @@ SWEEP_RETRIES_MAX = 1000
 SWEEP_RANGES_MAX = 100_000
 
 Ranges = list[tuple[int, int]]
-EntryNumbers = dict[bytes, set[int] | None]  # by sweep ID; None means all of its tasks
+IndexesBySweep = dict[bytes, set[int] | None]  # by sweep ID; None means all of its tasks
 
 
 class RetryBuilder:
@@ -75,19 +75,23 @@ class RetryBuilder:
     """
 
     def __init__(
-        self, request: ApiRequest, service: Service, earlier: list[tuple[bytes, TaskSpec]], wanted: RetryRequest
+        self,
+        request: ApiRequest,
+        service: Service,
+        already_created: list[tuple[bytes, TaskSpec]],
+        options: RetryRequest,
     ) -> None:
         self.new: dict[bytes, TaskSpec] = {}
         self.selected: set[bytes] = set()  # retries of the selected tasks, including those in `already_created`
         self.ongoing: set[bytes] = set()  # see RetriedTasks
         self.replaceable: dict[str, str | None] = {}  # see RetryPlan
-        self.replacements = by_task(wanted.files)
+        self.replacements = replacements_by_task_id(options.files)
         self.without_state = 0  # see RetriedTasks for this and the next counter
         self.without_upstream = 0
-        self._options = wanted
+        self._options = options
         self._user = request.caller.user
-        self.earlier = dict(earlier)
-        self.retry_ids = {spec.retry_of: task_id for task_id, spec in earlier}  # old ID -> new ID
+        self.already_created = dict(already_created)
+        self.retry_ids = {spec.retry_of: task_id for task_id, spec in already_created}  # old ID -> new ID
         self.retried_failures = Counter[bytes]()  # by sweep: unsuccessful tasks that `new` retries
         self._added_bytes = 0  # total spec size of the tasks that were not selected
         self._service = service
@@ -99,30 +103,32 @@ class RetryBuilder:
         self._first_submitted_utc = self._now_utc  # earliest among the original tasks
         self._repairs: dict[str, int] = {}  # see `find_repairs`
 
-    async def add_selected(self, rows: list[TaskRow], *, are_named: bool) -> str:
+    async def add_selected(self, rows: list[TaskRow], *, is_by_id: bool) -> str:
         """Add a retry for each of these tasks, grouping array tasks into arrays. Return why one was skipped, or "".
 
         `is_by_id` means that the user gave IDs rather than filters, so even successful array tasks run again.
         """
-        entries: EntryNumbers = {}
+        indexes_by_sweep: IndexesBySweep = {}
         skip_reason = ""
         for row in rows:
             await asyncio.sleep(0)
             spec = decode_spec(row.spec)
             if spec.exec_of is not None:  # It would modify the same files again, without its terminal.
-                entered = id_text(spec.exec_of.task)
-                skip_reason = f"`taskd exec` started this task. To run the original task again: taskd retry {entered}"
-            elif spec.entry is not None or spec.array is not None:
-                await self.pick_entries(row, entries)
+                original_id = id_text(spec.exec_of.task)
+                skip_reason = (
+                    f"`taskd exec` started this task. To run the original task again: taskd retry {original_id}"
+                )
+            elif spec.array_task is not None or spec.array is not None:
+                await self.select_array_tasks(row, indexes_by_sweep)
             else:
                 skip_reason = await self._add_selected_task(row, spec) or skip_reason
-        for sweep_id, numbers in entries.items():
-            sweep = await self.sweeps.of(sweep_id)
-            self.selected.update(part.id for part in sweep.parts if part.id in self.earlier)
-            skip_reason = await self.add_array(sweep, numbers, are_named=are_named, is_selected=True) or skip_reason
+        for sweep_id, indexes in indexes_by_sweep.items():
+            sweep = await self.sweeps.of_array(sweep_id)
+            self.selected.update(run.id for run in sweep.arrays if run.id in self.already_created)
+            skip_reason = await self.add_array(sweep, indexes, is_by_id=is_by_id, is_selected=True) or skip_reason
         self.selected.update(self.new)
-        if not are_named:  # A filter no longer matches tasks that were already retried.
-            self.selected.update(self.earlier)
+        if not is_by_id:  # A filter no longer matches tasks that were already retried.
+            self.selected.update(self.already_created)
         return skip_reason
 
     async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
@@ -132,7 +138,7 @@ class RetryBuilder:
         it.
         """
         newest = await self._newest_run(row) if row.retried_as else row
-        if newest.id in self.earlier:
+        if newest.id in self.already_created:
             self.selected.add(newest.id)
             return ""
         if newest.state not in FINAL:
@@ -149,16 +155,16 @@ class RetryBuilder:
             self.add_task(row, is_selected=True)
         return ""
 
-    async def pick_entries(self, row: TaskRow, entries: EntryNumbers) -> None:
+    async def select_array_tasks(self, row: TaskRow, indexes_by_sweep: IndexesBySweep) -> None:
         """Add an array task, or all tasks of an array's sweep, to `indexes_by_sweep`."""
         sweep = await self.sweeps.of_row(row)
         if is_array(row.id):
-            entries[sweep.id] = None
-        elif (numbers := entries.setdefault(sweep.id, set())) is not None:
-            numbers.add(number_of(row.id))
+            indexes_by_sweep[sweep.id] = None
+        elif (indexes := indexes_by_sweep.setdefault(sweep.id, set())) is not None:
+            indexes.add(array_index_of(row.id))
 
     async def _newest_run(self, row: TaskRow) -> TaskRow:
-        rows = await self._service.tasks.rows([await self.sweeps.current(row)])
+        rows = await self._service.tasks.rows([await self.sweeps.current_id(row)])
         return rows[0] if rows else row
 
     def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
@@ -181,43 +187,43 @@ class RetryBuilder:
                 self.selected.add(self.retry_ids[old])
 
     async def add_array(
-        self, sweep: Sweep, picked: set[int] | None, *, are_named: bool = False, is_selected: bool = False
+        self, sweep: Sweep, selected_indexes: set[int] | None, *, is_by_id: bool = False, is_selected: bool = False
     ) -> str:
         """Add arrays that retry `selected_indexes` (None: all), except those that this request already retries.
 
         Returns the reason if nothing can be retried.
         """
-        if any(part.id in self.earlier for part in sweep.parts):
+        if any(run.id in self.already_created for run in sweep.arrays):
             return ""
         wait_command = f"taskd wait {short_id(sweep.id)}"
-        if picked is None and any(part.was_cancelled for part in sweep.unfinished):
+        if selected_indexes is None and any(run.was_cancelled for run in sweep.unfinished):
             return f"the sweep is still stopping its tasks, and a retry would skip those. First: {wait_command}"
         if not sweep.has_all_arrays:
             return "part of this sweep was deleted or is on a scheduler that is offline: submit it again"
-        why_nothing = _all_succeeded(sweep)
+        skip_reason = _all_succeeded_message(sweep)
         # Each task keeps the options and files of its own last run, so one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
-        ranges_by_part: dict[SweepPart, Ranges] = {}
+        ranges_by_run: dict[SweepArray, Ranges] = {}
         added = [array for new in self.new_arrays(sweep) if (array := self.new[new].array)]
-        async for number, state in self.sweeps.states(sweep, sweep.numbers() if picked is None else sorted(picked)):
-            if added and any(has_number(array, number) for array in added):
+        async for index, state in self.sweeps.states(
+            sweep, sweep.indexes() if selected_indexes is None else sorted(selected_indexes)
+        ):
+            if added and any(has_index(array, index) for array in added):
                 continue
             if state not in FINAL:
-                why_nothing = f"the remaining tasks have not finished yet; to wait for them: {wait_command}"
-            elif state != SUCCEEDED or (picked and are_named):
-                part = sweep.part_with(number)
-                if part not in ranges_by_part:
-                    keeps_options = not is_selected and was_cancelled_by_dependency(part.row)
-                    template = self._with_requested_changes(
-                        sweep.newest.id, _retry_template(part, sweep), keeps_options
-                    )
-                    ranges_by_part[part] = _group_of(template, groups)
-                _append_number(ranges_by_part[part], number)
+                skip_reason = f"the remaining tasks have not finished yet; to wait for them: {wait_command}"
+            elif state != SUCCEEDED or (selected_indexes and is_by_id):
+                run = sweep.array_with(index)
+                if run not in ranges_by_run:
+                    keeps_options = not is_selected and was_cancelled_by_dependency(run.row)
+                    template = self._with_requested_changes(sweep.newest.id, _retry_template(run, sweep), keeps_options)
+                    ranges_by_run[run] = _ranges_for_spec(template, groups)
+                _append_index(ranges_by_run[run], index)
                 if state != SUCCEEDED:
                     self.retried_failures[sweep.id] += 1
         if not groups:
-            return why_nothing
-        _check_size(sweep, [ranges for _, ranges in groups])
+            return skip_reason
+        _check_sweep_limits(sweep, [ranges for _, ranges in groups])
         self._append_arrays(sweep, groups)
         return ""
 
@@ -226,7 +232,7 @@ class RetryBuilder:
         self._first_submitted_utc = min(self._first_submitted_utc, sweep.first.spec.submitted_s)
         old = [sweep.newest.id, *self.new_arrays(sweep)][-1]
         for spec, ranges in groups:
-            new = self._add_retry(old, _with_entries(spec, ranges, sweep))
+            new = self._add_retry(old, _with_indexes(spec, ranges, sweep))
             if old in self.replacements:
                 self.replacements[new] = self.replacements[old]
             old = new
@@ -251,7 +257,7 @@ class RetryBuilder:
                 "the task was submitted on a machine with a scheduler, so its files and constraints can be changed "
                 "only there. Here: taskd retry --same-files, without --constraint"
             )
-        if has_sent_files(spec) and spec.owner == self._user:
+        if has_input_archives(spec) and spec.owner == self._user:
             original = spec.array.sweep if spec.array is not None and spec.retry_of else spec.retry_of
             self.replaceable[id_text(old)] = id_text(original) if original else None
         if old in self.replacements:
@@ -288,18 +294,20 @@ class RetryBuilder:
         resuming = {new: spec for new, spec in self.new.items() if spec.resumes}
         if owners := {spec.owner for spec in resuming.values()}:
             self._repairs = await find_repairs(owners, self._first_submitted_utc, self._service)
-        of_singles = await self._resume_states_of([spec.retry_of for spec in resuming.values() if spec.array is None])
+        standalone_states = await self._resume_states_of(
+            [spec.retry_of for spec in resuming.values() if spec.array is None]
+        )
         for new, spec in resuming.items():
             assert spec.files is not None
             if spec.array is None:
-                state = of_singles.get(spec.retry_of)
+                state = standalone_states.get(spec.retry_of)
                 state = self._with_chosen_fallback(new, state) if state is not None else None
                 self._check_keeps_repairs(spec, filter(None, [state]))
                 self.new[new] = replace(spec, files=replace(spec.files, inherited=state))
                 continue
-            sweep = await self.sweeps.of(spec.array.sweep)
-            inherited = await self._states_of_entries(sweep, list(numbers_from(spec.array, 0)))
-            inherited = {number: self._with_chosen_fallback(new, state) for number, state in inherited.items()}
+            sweep = await self.sweeps.of_array(spec.array.sweep)
+            inherited = await self._array_task_states(sweep, list(indexes_from(spec.array, 0)))
+            inherited = {index: self._with_chosen_fallback(new, state) for index, state in inherited.items()}
             self._check_keeps_repairs(spec, inherited.values())
             self.new[new] = replace(spec, array=replace(spec.array, inherited=inherited))
             if len(encode(self.new[new])) > ARRAY_SPEC_BYTES_MAX:
@@ -314,14 +322,14 @@ class RetryBuilder:
 
     def _with_chosen_fallback(self, new: bytes, state: ResumeState) -> ResumeState:
         """Apply `previous_snapshot` to a selected task. Prerequisites and dependents always use their newest state."""
-        return with_chosen_fallback(state, wants_previous=self._options.previous_snapshot and new in self.selected)
+        return with_chosen_fallback(state, use_previous=self._options.previous_snapshot and new in self.selected)
 
     def _check_keeps_repairs(self, spec: TaskSpec, states: Iterable[ResumeState]) -> None:
         """Raise Conflict if this request's options exclude the only worker that has a repair."""
         if not self._options.constraints and self._options.memory is msgspec.UNSET:
             return
         cluster = self._service.cluster
-        for worker in {state.only_on for state in states if state.is_repaired}:
+        for worker in {state.required_worker for state in states if state.is_repaired}:
             if cluster.is_excluded(worker, spec):
                 raise Conflict(
                     f"the changes made with `taskd exec` are only on {cluster.node_name(worker)}, "
@@ -329,23 +337,23 @@ class RetryBuilder:
                     "run. Retry without the new options first. Once the task runs, cancel it, and retry with them"
                 )
 
-    async def _states_of_entries(self, sweep: Sweep, numbers: list[int]) -> dict[int, ResumeState]:
+    async def _array_task_states(self, sweep: Sweep, indexes: list[int]) -> dict[int, ResumeState]:
         """Return the saved state that each of these array tasks resumes from, by index.
 
         An unmaterialized task has never run, so it passes on what its array inherited for it.
         """
-        parts = await self._service.time_slicer.each(sweep.part_with, numbers)
-        ids = [entry_id(part.id, number) for part, number in zip(parts, numbers, strict=True)]
+        runs = await self._service.time_slicer.each(sweep.array_with, indexes)
+        ids = [array_task_id(run.id, index) for run, index in zip(runs, indexes, strict=True)]
         states = await self._resume_states_of(ids)
-        passed_on = []
+        inherited_states_by_id = []
         origins = {}
-        for part, number, task_id in zip(parts, numbers, ids, strict=True):
-            if task_id not in states and number in part.array.inherited:
-                passed_on.append((task_id, part.array.inherited[number]))
-                origins[task_id] = part.spec.origin
-        for start in range(0, len(passed_on), ROWS_AT_ONCE):
-            states |= await self._usable_states(dict(passed_on[start : start + ROWS_AT_ONCE]), origins)
-        return {number_of(task_id): state for task_id, state in states.items() if state is not None}
+        for run, index, task_id in zip(runs, indexes, ids, strict=True):
+            if task_id not in states and index in run.array.inherited:
+                inherited_states_by_id.append((task_id, run.array.inherited[index]))
+                origins[task_id] = run.spec.origin
+        for start in range(0, len(inherited_states_by_id), ROW_BATCH_SIZE):
+            states |= await self._usable_states(dict(inherited_states_by_id[start : start + ROW_BATCH_SIZE]), origins)
+        return {array_index_of(task_id): state for task_id, state in states.items() if state is not None}
 
     async def _resume_states_of(self, ids: list[bytes]) -> dict[bytes, ResumeState | None]:
         """Return the saved state that each task passes on to its retry, or None if it has none.
@@ -353,8 +361,8 @@ class RetryBuilder:
         Tasks without a row are omitted. Raises Forbidden.
         """
         states: dict[bytes, ResumeState | None] = {}
-        for start in range(0, len(ids), ROWS_AT_ONCE):
-            rows = await self._service.tasks.rows(ids[start : start + ROWS_AT_ONCE])
+        for start in range(0, len(ids), ROW_BATCH_SIZE):
+            rows = await self._service.tasks.rows(ids[start : start + ROW_BATCH_SIZE])
             recorded = {row.id: state for row in rows if (state := state_for_retry(row))}
             origins = {row.id: decode_spec(row.spec).origin for row in rows if row.id in recorded}
             states |= dict.fromkeys(row.id for row in rows) | await self._usable_states(recorded, origins)
@@ -369,35 +377,39 @@ class RetryBuilder:
         Forbidden.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
-        usable = await without_deleted_copies(repaired, origins, self._service)
+        usable = await without_deleted_snapshots(repaired, origins, self._service)
         self.without_state += len(recorded) - len(usable)
         for task_id, state in usable.items():
-            if state.only_on and self._is_less_trusted_than(origins[task_id]):
+            if state.required_worker and self._is_less_trusted_than(origins[task_id]):
                 raise Forbidden(
                     "the task's newest state is only in its directory, which a retry from here may not enter: "
                     "retry it on a machine with a scheduler"
                 )
         return usable
 
-    async def with_coming_message(self) -> set[bytes]:
+    async def arrays_with_pending_notification(self) -> set[bytes]:
         """Return the new arrays that need no `notify` task, because another one will report when their sweep finishes.
 
         Either the sweep's old `notify` task is still waiting, or this request appends a later array to the same sweep.
         """
-        messages = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
-        states = await self._service.tasks.states(list(filter(None, messages.values()))) if messages else {}
-        return {new for new, message in messages.items() if new in self.retry_ids or states.get(message) == WAITING}
+        notify_ids = {new: spec.notify.task for new, spec in self.new.items() if spec.array and spec.notify}
+        states = await self._service.tasks.states(list(filter(None, notify_ids.values()))) if notify_ids else {}
+        return {
+            new for new, notify_id in notify_ids.items() if new in self.retry_ids or states.get(notify_id) == WAITING
+        }
 
     async def link_dependencies(self) -> list[tuple[bytes, TaskSpec]]:
         """Make the new tasks wait for the newest retries of their upstream tasks, and return them, upstream first."""
         if not any(spec.after for spec in self.new.values()):
             return list(self.new.items())
         await self._drop_fulfilled_conditions()
-        named = {after.id for spec in self.new.values() for after in spec.after}
-        await self.prefetch(list(named))
-        newest = {old: await self.newest_retry(old) for old in named}
+        upstream_ids = {after.id for spec in self.new.values() for after in spec.after}
+        await self.prefetch(list(upstream_ids))
+        newest = {old: await self.newest_retry(old) for old in upstream_ids}
         for task_id, spec in self.new.items():
-            self.new[task_id] = replace(spec, after=conditions(replace(it, id=newest[it.id]) for it in spec.after))
+            self.new[task_id] = replace(
+                spec, after=merge_conditions(replace(it, id=newest[it.id]) for it in spec.after)
+            )
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
@@ -409,41 +421,41 @@ class RetryBuilder:
         exists. Raises Conflict if the retry needs such a task's files.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
-        last_purgeable_id = last_id_of(self._now_utc - age_max_s) if age_max_s else b""
+        last_purgeable_id = max_id_at(self._now_utc - age_max_s) if age_max_s else b""
         purgeable = {after.id for spec in self.new.values() for after in spec.after if after.id <= last_purgeable_id}
         purged = purgeable.difference(await self._service.tasks.states(list(purgeable))) if purgeable else purgeable
         for task_id, spec in self.new.items():
             remaining = tuple(after for after in spec.after if after.id not in purged)
-            if remaining == spec.after or not await self._has_been_released(spec):
+            if remaining == spec.after or not await self._was_released(spec):
                 continue
             if spec.files is not None and spec.files.after_files:
                 raise Conflict("a task whose files this task needs is no longer listed: submit both again")
             self.new[task_id] = replace(spec, after=remaining)
             self.without_upstream += 1
 
-    async def _has_been_released(self, retry: TaskSpec) -> bool:
+    async def _was_released(self, retry: TaskSpec) -> bool:
         """Whether the task that `retry` repeats had stopped waiting for its upstream tasks."""
         old_id = retry.retry_of if retry.array is None else retry.array.sweep
         rows = await self._service.tasks.rows([old_id])
         if not rows:
             return False
         if is_array(old_id):
-            return SweepPart(rows[0]).has_opened
+            return SweepArray(rows[0]).has_opened
         return bool(decode_record(rows[0].record).attempts)
 
     async def row(self, task_id: bytes) -> TaskRow | None:
         """Return a task's row, or None if it does not exist. Rows of finished tasks are cached."""
         if task_id in self._finished_rows:
             return self._finished_rows[task_id]
-        rows = await rows_of([task_id], self._service)
+        rows = await rows_with_unmaterialized([task_id], self._service)
         self._cache(rows)
         return rows[0] if rows else None
 
     async def prefetch(self, ids: list[bytes]) -> None:
         """Load rows into the cache used by `row`, in batches."""
         missing = [task_id for task_id in ids if task_id not in self._finished_rows]
-        for start in range(0, len(missing), ROWS_AT_ONCE):
-            self._cache(await self._service.tasks.rows(missing[start : start + ROWS_AT_ONCE]))
+        for start in range(0, len(missing), ROW_BATCH_SIZE):
+            self._cache(await self._service.tasks.rows(missing[start : start + ROW_BATCH_SIZE]))
 
     def _cache(self, rows: list[TaskRow]) -> None:
         for row in rows:
@@ -455,14 +467,14 @@ class RetryBuilder:
         row = await self.row(old)
         if row is None:
             return old
-        current = await self.sweeps.current(row)
+        current = await self.sweeps.current_id(row)
         # Follow this request's retries. For an array task they are arrays, which count only if they include its index.
-        retry = (await self.sweeps.of_row(row)).newest.id if is_entry(old) else current
+        retry = (await self.sweeps.of_row(row)).newest.id if is_array_task(old) else current
         while retry := self.retry_ids.get(retry, b""):
-            if not is_entry(old):
+            if not is_array_task(old):
                 current = retry
-            elif retry in self.new and (array := self.new[retry].array) and has_number(array, number_of(old)):
-                current = entry_id(retry, number_of(old))
+            elif retry in self.new and (array := self.new[retry].array) and has_index(array, array_index_of(old)):
+                current = array_task_id(retry, array_index_of(old))
         return current
 
 
@@ -471,29 +483,29 @@ def was_cancelled_by_dependency(row: TaskRow) -> bool:
     if row.state != CANCELLED:
         return False
     record = decode_record(row.record)
-    return record.reason_code == "dependency" and not record.may_have_begun
+    return record.reason_code == "dependency" and not record.may_have_launched
 
 
-def _retry_template(part: SweepPart, sweep: Sweep) -> TaskSpec:
+def _retry_template(run: SweepArray, sweep: Sweep) -> TaskSpec:
     """Return the spec for retrying the tasks that last ran in the array `run`, without indexes or items yet.
 
     Options that a retry can change come from `run`; all others come from the sweep's newest array.
     """
-    own = part.spec
+    run_spec = run.spec
     return replace(
         sweep.newest.spec,
-        array=replace(part.array, numbers=(), items=(), sweep=sweep.first.id, inherited={}),
-        files=own.files,
-        resources=own.resources,
-        timeout_s=own.timeout_s,
-        disables_timeout=own.disables_timeout,
-        constraints=own.constraints,
-        not_before_utc=own.not_before_utc,
-        origin=own.origin,
+        array=replace(run.array, index_ranges=(), items=(), sweep=sweep.first.id, inherited={}),
+        files=run_spec.files,
+        resources=run_spec.resources,
+        timeout_s=run_spec.timeout_s,
+        disables_timeout=run_spec.disables_timeout,
+        constraints=run_spec.constraints,
+        not_before_utc=run_spec.not_before_utc,
+        origin=run_spec.origin,
     )
 
 
-def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
+def _ranges_for_spec(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
     """Return the list that collects the indexes to retry with this spec, adding an empty group if needed."""
     for other, ranges in groups:
         if other == spec:
@@ -502,44 +514,46 @@ def _group_of(spec: TaskSpec, groups: list[tuple[TaskSpec, Ranges]]) -> Ranges:
     return groups[-1][1]
 
 
-def _append_number(ranges: Ranges, number: int) -> None:
+def _append_index(ranges: Ranges, index: int) -> None:
     """Extend the last range if the index directly follows it; otherwise start a new range."""
     if ranges:
         first, last = ranges[-1]
-        if number == last + 1:
-            ranges[-1] = (first, number)
+        if index == last + 1:
+            ranges[-1] = (first, index)
             return
-    ranges.append((number, number))
+    ranges.append((index, index))
 
 
-def _check_size(sweep: Sweep, retries: list[Ranges]) -> None:
+def _check_sweep_limits(sweep: Sweep, retries: list[Ranges]) -> None:
     """Raise TooLarge if new arrays with these ranges would give the sweep too many arrays or ranges."""
     count = sum(map(len, retries))
     if count > RANGES_MAX:
         text = f"the tasks that did not succeed form {count:,} separate ranges, more than {RANGES_MAX:,}"
         raise TooLarge(f"{text}: retry some by index first, such as ID.1-10000")
-    if len(sweep.parts) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
+    if len(sweep.arrays) + len(retries) > 1 + SWEEP_RETRIES_MAX or sweep.range_count + count > SWEEP_RANGES_MAX:
         text = f"a sweep can be retried {SWEEP_RETRIES_MAX:,} times, with {SWEEP_RANGES_MAX:,} index ranges in total"
         raise TooLarge(f"{text}: submit these tasks as a new sweep")
 
 
-def _with_entries(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
+def _with_indexes(spec: TaskSpec, ranges: Ranges, sweep: Sweep) -> TaskSpec:
     """Return the array `spec` with these indexes, and their items from the sweep's first array.
 
     Items are stored in blocks of BLOCK_ITEMS. Blocks that the retry does not need are left empty to save space.
     """
     assert spec.array is not None
     needed_blocks = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
-    items = tuple(block if place in needed_blocks else b"" for place, block in enumerate(sweep.first.array.items))
-    return replace(spec, array=replace(spec.array, numbers=tuple(ranges), items=items))
+    items = tuple(
+        block if block_index in needed_blocks else b"" for block_index, block in enumerate(sweep.first.array.items)
+    )
+    return replace(spec, array=replace(spec.array, index_ranges=tuple(ranges), items=items))
 
 
-def _all_succeeded(sweep: Sweep) -> str:
+def _all_succeeded_message(sweep: Sweep) -> str:
     """Explain that a sweep has nothing to retry, with a command that reruns its first range of tasks."""
-    first, last = sweep.first.array.numbers[0]
+    first, last = sweep.first.array.index_ranges[0]
     last = min(last, first + IDS_MAX - 1)
     example = f"taskd retry {short_id(sweep.id)}.{first}-{last}"
     return (
-        f"all {count_of(sweep.first.array):,} have succeeded. To run tasks again, specify their indexes, as in: "
+        f"all {array_size(sweep.first.array):,} have succeeded. To run tasks again, specify their indexes, as in: "
         f"{example}"
     )

@@ -14,10 +14,10 @@ from graphlib import TopologicalSorter
 
 from msgspec import Struct
 
-from taskd.api.selection import ROWS_AT_ONCE, scan_rows
+from taskd.api.selection import ROW_BATCH_SIZE, scan_rows
 from taskd.api.service import Service
 from taskd.api.sweeps import Sweeps
-from taskd.core.tasks.arrays import array_prefix_of, has_number, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_index_of, array_task_id_prefix, has_index, is_array, is_array_task
 from taskd.core.tasks.spec import NOTIFY, ArraySpec, TaskSpec, decode_spec
 from taskd.errors import NotFound, TooLarge
 from taskd.store.base import Query
@@ -35,9 +35,9 @@ class _Node(Struct):
 
     def is_affected(self, upstream: bytes) -> bool:
         """Whether the retry affects `upstream`, which is one of this node's runs, arrays or array tasks."""
-        if not (self.arrays and is_entry(upstream)):
+        if not (self.arrays and is_array_task(upstream)):
             return True
-        return any(has_number(array, number_of(upstream)) for array in self.arrays)
+        return any(has_index(array, array_index_of(upstream)) for array in self.arrays)
 
 
 async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service: Service) -> list[bytes]:
@@ -54,7 +54,7 @@ async def find_dependents(retries: Collection[TaskSpec], sweeps: Sweeps, service
     prerequisites = defaultdict[bytes, list[bytes]](list)
     edges = _Edges(sweeps, service)
     while level:
-        upstreams = await _by_key(level, sweeps, service)
+        upstreams = await _index_by_key(level, sweeps, service)
         level = []
         async for dependent, node in edges.direct_dependents(upstreams):
             prerequisites[dependent].append(node.id)
@@ -70,40 +70,40 @@ async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
     roots: dict[bytes, _Node] = {}
     for spec in retries:
         if spec.array is not None:
-            sweep = await sweeps.of(spec.array.sweep)
+            sweep = await sweeps.of_array(spec.array.sweep)
             roots.setdefault(sweep.id, _Node(sweep.id)).arrays.append(spec.array)
         elif spec.type != NOTIFY:
             roots[spec.retry_of] = _Node(spec.retry_of)
     return list(roots.values())
 
 
-async def _by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
+async def _index_by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
     """Index the nodes by the `_upstream_key` of every ID that a dependent could reference."""
     index: dict[bytes, _Node] = {}
     runs: list[bytes] = []
     for node in nodes:
         if is_array(node.id):
-            for part in (await sweeps.of(node.id)).parts:
-                index[part.id] = node
-                index[array_prefix_of(part.id)] = node
+            for array in (await sweeps.of_array(node.id)).arrays:
+                index[array.id] = node
+                index[array_task_id_prefix(array.id)] = node
         else:
             index[node.id] = node
             runs.append(node.id)
     while runs:
-        batch = runs[-ROWS_AT_ONCE:]
-        del runs[-ROWS_AT_ONCE:]
+        batch = runs[-ROW_BATCH_SIZE:]
+        del runs[-ROW_BATCH_SIZE:]
         for row in await service.tasks.rows(batch):
-            earlier = decode_spec(row.spec).retry_of
-            if earlier and earlier not in index:
-                index[earlier] = index[row.id]
-                runs.append(earlier)
+            previous_run = decode_spec(row.spec).retry_of
+            if previous_run and previous_run not in index:
+                index[previous_run] = index[row.id]
+                runs.append(previous_run)
         await asyncio.sleep(0)
     return index
 
 
-def _key(task_id: bytes) -> bytes:
+def _upstream_key(task_id: bytes) -> bytes:
     """Return a task's lookup key. All tasks of an array share one key: the common prefix of their IDs."""
-    return array_prefix_of(task_id) if is_entry(task_id) else task_id
+    return array_task_id_prefix(task_id) if is_array_task(task_id) else task_id
 
 
 class _Edges:
@@ -128,7 +128,7 @@ class _Edges:
             for upstream, dependent in self._edges.get(key, ()):
                 if node.is_affected(upstream):
                     with suppress(NotFound):  # The sweep is being purged.
-                        yield (await self._sweeps.of(dependent)).id if is_array(dependent) else dependent, node
+                        yield (await self._sweeps.of_array(dependent)).id if is_array(dependent) else dependent, node
 
     async def _scan(self, prefixes: set[bytes]) -> None:
         self._scanned |= prefixes
@@ -137,7 +137,7 @@ class _Edges:
                 continue  # A retry has the same prerequisites, so it is found too.
             for condition in decode_spec(row.spec).after:
                 if condition.id[:TIME_PREFIX_BYTES] in prefixes:
-                    self._edges[_key(condition.id)].append((condition.id, row.id))
+                    self._edges[_upstream_key(condition.id)].append((condition.id, row.id))
 
 
 def covering_prefixes(keys: Iterable[bytes]) -> tuple[bytes, ...]:

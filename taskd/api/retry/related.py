@@ -10,11 +10,11 @@ from contextlib import closing
 from itertools import chain
 from time import monotonic
 
-from taskd.api.retry.builder import EntryNumbers, RetryBuilder, was_cancelled_by_dependency
+from taskd.api.retry.builder import IndexesBySweep, RetryBuilder, was_cancelled_by_dependency
 from taskd.api.retry.dependents import find_dependents
 from taskd.api.service import Service
-from taskd.api.unwritten_entries import rows_of
-from taskd.core.tasks.arrays import entry_id, is_array, is_entry, number_of, short_id
+from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
+from taskd.core.tasks.arrays import array_index_of, array_task_id, is_array, is_array_task, short_id
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
@@ -30,7 +30,7 @@ from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import SkippedDependent, SkipReason
 
 # The leader cancels dependents shortly after a failure, then replicates the change. A request waits this long for it.
-SETTLE_S = 2.0
+SETTLE_TIMEOUT_S = 2.0
 
 _CANCELLED_OTHERWISE: tuple[SkipReason, str] = ("cancelled", "cancelled for another reason")
 
@@ -47,9 +47,11 @@ class RelatedTasks:
 
     async def add_prerequisites(self) -> None:
         """Transitively retry the same owner's unsuccessful tasks that the retries depend on."""
-        entries: EntryNumbers = {}
+        indexes_by_sweep: IndexesBySweep = {}
         checked: set[tuple[str, bytes]] = set()
-        unchecked = [spec for spec in (*self._builder.earlier.values(), *self._builder.new.values()) if spec.after]
+        unchecked = [
+            spec for spec in (*self._builder.already_created.values(), *self._builder.new.values()) if spec.after
+        ]
         while unchecked:
             await asyncio.sleep(0)
             spec = unchecked.pop()
@@ -60,56 +62,56 @@ class RelatedTasks:
                 row = await self._failed_run(condition.id)
                 if row is None or row.owner != spec.owner or self._needs_explicit_retry(row):
                     continue
-                if is_array(row.id) or is_entry(row.id):
-                    await self._builder.pick_entries(row, entries)
+                if is_array(row.id) or is_array_task(row.id):
+                    await self._builder.select_array_tasks(row, indexes_by_sweep)
                 else:
                     self._builder.add_task(row, is_selected=False)
                 unchecked.append(decode_spec(row.spec))
-        for sweep_id, numbers in entries.items():
-            await self._builder.add_array(await self._sweeps.of(sweep_id), numbers)
+        for sweep_id, indexes in indexes_by_sweep.items():
+            await self._builder.add_array(await self._sweeps.of_array(sweep_id), indexes)
 
     def _needs_explicit_retry(self, row: TaskRow) -> bool:
         """Whether a user cancelled this prerequisite deliberately, or it may have run on an offline scheduler."""
-        if row.state != CANCELLED or is_array(row.id) or is_entry(row.id):
+        if row.state != CANCELLED or is_array(row.id) or is_array_task(row.id):
             return False
         return not was_cancelled_by_dependency(row) or self._service.tasks.is_provisional(row.commit_id)
 
     async def add_dependents(self) -> list[SkippedDependent]:
         """Retry the dependents that were cancelled by the retried failures, and return the other dependents."""
-        retries = [*self._builder.earlier.values(), *self._builder.new.values()]
+        retries = [*self._builder.already_created.values(), *self._builder.new.values()]
         dependents = await find_dependents(retries, self._sweeps, self._service)
         await self._builder.prefetch([*self._builder.retry_ids, *dependents])
-        self._settle_deadline = monotonic() + SETTLE_S
+        self._settle_deadline = monotonic() + SETTLE_TIMEOUT_S
         for task_id in dependents:
             await asyncio.sleep(0)
             if is_array(task_id):
                 await self._add_dependent_sweep(task_id)
-            elif task_id not in self._builder.retry_ids and task_id not in self._builder.earlier:
+            elif task_id not in self._builder.retry_ids and task_id not in self._builder.already_created:
                 found = await self._builder.row(task_id)
-                for row in await self._settled([found] if found else []):
-                    if skipped := await self._why_not_retried(row):
-                        await self._note_skipped(row, *skipped)
+                for row in await self._wait_until_settled([found] if found else []):
+                    if skipped := await self._skip_reason(row):
+                        await self._record_skipped(row, *skipped)
                     else:
                         self._builder.add_task(row, is_selected=False)
         return self._not_retried
 
     async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
         """Retry the tasks of a sweep whose arrays were cancelled by a retried failure."""
-        sweep = await self._sweeps.of(sweep_id)
-        rows = [part.row for part in sweep.current]
-        if await self._settled(rows) != rows:
+        sweep = await self._sweeps.of_array(sweep_id)
+        rows = [array.row for array in sweep.current]
+        if await self._wait_until_settled(rows) != rows:
             sweep = await self._sweeps.reload(sweep_id)
-        reasons = {part: await self._why_not_retried(part.row) for part in sweep.current}
-        parts = [part for part, reason in reasons.items() if reason is None]
+        reasons = {array: await self._skip_reason(array.row) for array in sweep.current}
+        arrays = [array for array, reason in reasons.items() if reason is None]
         skipped = next(filter(None, reasons.values()), None)
-        if parts:
-            numbers = {number for part in parts for number in chain(*sweep.current[part])} if skipped else None
-            if text := await self._builder.add_array(sweep, numbers):
+        if arrays:
+            indexes = {index for array in arrays for index in chain(*sweep.current[array])} if skipped else None
+            if text := await self._builder.add_array(sweep, indexes):
                 skipped = ("blocked", text)
         if skipped and not self._is_retried(sweep):
-            await self._note_skipped(await self._sweeps.with_sweep_state(sweep.root.row), *skipped, task_id=sweep.id)
+            await self._record_skipped(await self._sweeps.with_sweep_state(sweep.root.row), *skipped, task_id=sweep.id)
 
-    async def _settled(self, rows: list[TaskRow]) -> list[TaskRow]:
+    async def _wait_until_settled(self, rows: list[TaskRow]) -> list[TaskRow]:
         """Return these dependents' rows, first waiting briefly for imminent or unreplicated cancellations to settle."""
         unsettled = [row.id for row in rows if await self._is_unsettled(row)]
         if not unsettled:
@@ -123,13 +125,13 @@ class RelatedTasks:
         if row.state != WAITING:
             return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
         for condition in decode_spec(row.spec).after:
-            for upstream in await rows_of([condition.id], self._service):
+            for upstream in await rows_with_unmaterialized([condition.id], self._service):
                 state = (await self._sweeps.with_sweep_state(upstream)).state
-                if state in FINAL and not condition.holds(state == SUCCEEDED):
+                if state in FINAL and not condition.is_satisfied(state == SUCCEEDED):
                     return True
         return False
 
-    async def _why_not_retried(self, row: TaskRow) -> tuple[SkipReason, str] | None:
+    async def _skip_reason(self, row: TaskRow) -> tuple[SkipReason, str] | None:
         """Return why a dependent task or array is not retried, as a code and a message, or None if it is retried."""
         if not was_cancelled_by_dependency(row):
             return _CANCELLED_OTHERWISE if row.state == CANCELLED else ("stale", "stale: it uses an earlier run")
@@ -150,23 +152,25 @@ class RelatedTasks:
         row = None if condition.allows_failure else await self._builder.row(condition.id)
         if row is None:
             return ""
-        runs = [part.row for part in (await self._sweeps.of(row.id)).parts] if is_array(row.id) else [row]
+        runs = [array.row for array in (await self._sweeps.of_array(row.id)).arrays] if is_array(row.id) else [row]
         if all(run.state == SUCCEEDED for run in runs):
             return ""
         retry = await self._builder.newest_retry(row.id)
-        if is_entry(retry):
-            arrays = [*self._builder.earlier, *self._builder.new_arrays(await self._sweeps.of_row(row))]
-            is_retried = any(entry_id(array, number_of(retry)) == retry for array in filter(is_array, arrays))
+        if is_array_task(retry):
+            array_ids = [*self._builder.already_created, *self._builder.new_arrays(await self._sweeps.of_row(row))]
+            is_retried = any(
+                array_task_id(array, array_index_of(retry)) == retry for array in filter(is_array, array_ids)
+            )
         else:
-            is_retried = retry in self._builder.new or retry in self._builder.earlier
+            is_retried = retry in self._builder.new or retry in self._builder.already_created
         return row.owner if is_retried else ""
 
     async def _is_unsatisfiable(self, condition: Condition) -> bool:
         """Whether a new task with this condition would be cancelled, despite the retries of this request."""
         if await self._builder.row(condition.id) is None:
-            return not condition.holds(None)
+            return not condition.is_satisfied(None)
         if await self._failed_run(condition.id) is not None:
-            return not condition.holds(False)
+            return not condition.is_satisfied(False)
         if condition.allows_success:
             return False
         newest = await self._builder.row(await self._builder.newest_retry(condition.id))
@@ -180,12 +184,12 @@ class RelatedTasks:
         if is_array(task_id):
             if not await self._service.tasks.states([task_id]):
                 return None
-            sweep = await self._sweeps.of(task_id)
+            sweep = await self._sweeps.of_array(task_id)
             count = await self._sweeps.count(sweep)
             has_failures = count["failed"] + count["cancelled"] > self._builder.retried_failures[sweep.id]
             return sweep.newest.row if has_failures else None
         newest = await self._builder.newest_retry(task_id)
-        if newest in self._builder.new or newest in self._builder.earlier:
+        if newest in self._builder.new or newest in self._builder.already_created:
             return None
         row = await self._builder.row(newest)
         return row if row is not None and row.state in FINAL and row.state != SUCCEEDED else None
@@ -199,18 +203,19 @@ class RelatedTasks:
                 name = short_id(row.id)
                 raise Conflict(
                     f"the retry would be cancelled, because it depends on {name}, which is not retried automatically "
-                    f"({TaskState(row.state).word}). Its owner {row.owner} must retry it first: taskd retry {name}"
+                    f"({TaskState(row.state).display_name}). Its owner {row.owner} must retry it first: "
+                    f"taskd retry {name}"
                 )
 
-    async def _note_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
+    async def _record_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
         if row.state == WAITING:
             # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.
             runs = [after.id for after in decode_spec(row.spec).after if not is_array(after.id)]
             if runs == [await self._builder.newest_retry(run) for run in runs]:
                 return
-        state = TaskState(row.state).word
+        state = TaskState(row.state).display_name
         self._not_retried.append(SkippedDependent(id_text(task_id or row.id), row.name, state, reason, text))
 
     def _is_retried(self, sweep: Sweep) -> bool:
         """Whether this request retries any task of the sweep."""
-        return any(part.id in self._builder.retry_ids for part in sweep.parts)
+        return any(array.id in self._builder.retry_ids for array in sweep.arrays)

@@ -20,12 +20,12 @@ from aiohttp import web
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.failed_requests import CONNECTIONS, FailedRequests
 from taskd.api.routes import TAR, allowed_methods, takes_archive
-from taskd.api.server.https import TlsListener, plain_host
+from taskd.api.server.https import TlsListener, normalize_host
 from taskd.api.server.rate_limits import AnonymousConnections, UserLimits
-from taskd.api.server.request_reader import archive_size, body_parts, read_body, skip_body, target_of
+from taskd.api.server.request_reader import archive_size, body_chunks, parse_target, read_body, skip_body
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.token_auth import TokenAuthenticator
-from taskd.api.server.unix_auth import UnixAuthenticator, source_of
+from taskd.api.server.unix_auth import UnixAuthenticator, describe_peer
 from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, StreamedBody
 from taskd.api.streams import close_stream
@@ -41,7 +41,7 @@ from taskd.util.formats.limits import BODY_BYTES_MAX
 from taskd.util.system.user_directory import UserDirectory
 
 IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, since the connection opened or the last response.
-STALLED_S = 60.0  # A client that stops reading an archive is disconnected after this time.
+STALL_TIMEOUT_S = 60.0  # A client that stops reading an archive is disconnected after this time.
 LINE_BYTES_MAX = 8190  # Maximum length of the request line, and of each header.
 LINGER_S = 2.0  # How long to drain a rejected body, so that the client sees the reason.
 CONNECTIONS_MAX = 512  # Half the default open file limit. The rest is for peers, files and tasks.
@@ -51,13 +51,13 @@ USER_CONNECTIONS_MAX = 256  # Per user, except administrators, so that one user 
 ANONYMOUS_MAX = USER_CONNECTIONS_MAX
 GRACE_S = 5.0
 
-_HEADERS_OF_ALL = {"Server": "taskd"}  # Hides names and versions of libraries.
-_HEADERS = {
+_COMMON_HEADERS = {"Server": "taskd"}  # Hides names and versions of libraries.
+_STATUS_HEADERS = {
     401: {"WWW-Authenticate": 'Bearer realm="taskd"'},
     429: {"Retry-After": "1"},
     503: {"Retry-After": "2"},
 }
-_TOO_MANY = Overloaded("too many connections are already open", advice="try again later")
+_TOO_MANY_CONNECTIONS = Overloaded("too many connections are already open", advice="try again later")
 _REVOKED = "the token was revoked, or has expired"
 _log = logging.getLogger("taskd.api")
 
@@ -93,7 +93,7 @@ class ApiServer:
     def __init__(
         self,
         service: Service,
-        entrance: UnixAuthenticator | TokenAuthenticator,
+        authenticator: UnixAuthenticator | TokenAuthenticator,
         body_bytes_max: int,
         user_limits: UserLimits | None,
     ) -> None:
@@ -102,9 +102,11 @@ class ApiServer:
         self._service = service
         self._body_bytes_max = body_bytes_max
         # The request kind for failures that occur before `dispatch` knows the route.
-        self._unread_kind = "any over HTTPS" if isinstance(entrance, TokenAuthenticator) else "any on the socket"
+        self._pre_dispatch_kind = (
+            "any over HTTPS" if isinstance(authenticator, TokenAuthenticator) else "any on the socket"
+        )
         self._user_limits = user_limits if user_limits is not None else UserLimits(0)
-        self.http = _Http(self._handle, entrance, service.failures)  # the protocol factory
+        self.http = _HttpServer(self._handle, authenticator, service.failures)  # the protocol factory
         # Timeout scopes of in-flight requests. `close` aborts a request by moving its deadline.
         self._requests: set[asyncio.Timeout] = set()
         self._streams: set[asyncio.Timeout] = set()
@@ -144,31 +146,31 @@ class ApiServer:
         """
         scope = asyncio.timeout(None)
         self._requests.add(scope)
-        held = AsyncExitStack()  # holds the memory reserved for the request body
+        reservations = AsyncExitStack()  # holds the memory reserved for the request body
         try:
             async with scope:
-                response = await self._read_and_dispatch(request, held)
+                response = await self._read_and_dispatch(request, reservations)
                 if response.stream is None:
                     return _buffered_response(response, request)
                 if self._service.node.leads:
                     # Release the body's memory. A relayed request keeps it, because it may have to be resent.
-                    await held.aclose()
+                    await reservations.aclose()
                 self._streams.add(scope)
-                return await _send_stream(request, response, response.stream, self.http.entrance)
+                return await _send_stream(request, response, response.stream, self.http.authenticator)
         except TimeoutError:
             if scope in self._streams:
                 raise ConnectionResetError("the daemon is stopping") from None
             return _closing_error(Unavailable("this daemon is stopping", advice="try again"), request)
         except TaskdError as error:
-            self._service.failures.failed(self._unread_kind, error)
+            self._service.failures.failed(self._pre_dispatch_kind, error)
             # The rest of the body may still arrive, so the start of the next request cannot be found.
             return _closing_error(error, request)
         finally:
             self._requests.discard(scope)
             self._streams.discard(scope)
-            await held.aclose()
+            await reservations.aclose()
 
-    async def _read_and_dispatch(self, request: web.BaseRequest, held: AsyncExitStack) -> ApiResponse:
+    async def _read_and_dispatch(self, request: web.BaseRequest, reservations: AsyncExitStack) -> ApiResponse:
         """Authenticate the caller, apply the rate limit, read the body, and dispatch the request.
 
         Memory for a large body stays reserved until `reservations` is closed. Raises TaskdError if the request is
@@ -177,40 +179,42 @@ class ApiServer:
         connection = request.protocol
         assert isinstance(connection, _Connection)
         await connection.identified.wait()
-        if connection.refusal is not None:
-            raise connection.refusal
+        if connection.rejection is not None:
+            raise connection.rejection
         caller = connection.caller
         source = connection.source
         if caller is None:
-            assert isinstance(self.http.entrance, TokenAuthenticator)
-            caller, source = await self.http.entrance.authenticate(_authorization(request), source)
+            assert isinstance(self.http.authenticator, TokenAuthenticator)
+            caller, source = await self.http.authenticator.authenticate(_authorization(request), source)
             self.http.anonymous.remove(connection)
         # Administrators are exempt, so that they get through when others overload the server.
         if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
             raise RateLimited
-        path, query = target_of(request)
+        path, query = parse_target(request)
         if takes_archive(request.method, path):
-            upload = StreamedBody(archive_size(request), _authorized_parts(request, self.http.entrance))
-            asked = ApiRequest(request.method, path, query, caller, source=source, origin=caller.origin, upload=upload)
-            response = await dispatch(asked, self._service)
+            upload = StreamedBody(archive_size(request), _authorized_chunks(request, self.http.authenticator))
+            api_request = ApiRequest(
+                request.method, path, query, caller, source=source, origin=caller.origin, upload=upload
+            )
+            response = await dispatch(api_request, self._service)
             if response.status == HTTPStatus.OK:
                 await skip_body(request)  # The store may already have had the archive.
             return response
-        body = await read_body(request, self._body_bytes_max, caller.user, self._user_limits.bodies, held)
-        self._service.failures.succeeded(self._unread_kind)
-        asked = ApiRequest(request.method, path, query, caller, body, source=source, origin=caller.origin)
-        return await dispatch(asked, self._service)
+        body = await read_body(request, self._body_bytes_max, caller.user, self._user_limits.bodies, reservations)
+        self._service.failures.succeeded(self._pre_dispatch_kind)
+        api_request = ApiRequest(request.method, path, query, caller, body, source=source, origin=caller.origin)
+        return await dispatch(api_request, self._service)
 
 
-async def _authorized_parts(
-    request: web.BaseRequest, entrance: UnixAuthenticator | TokenAuthenticator
+async def _authorized_chunks(
+    request: web.BaseRequest, authenticator: UnixAuthenticator | TokenAuthenticator
 ) -> AsyncIterator[bytes]:
     """Yield the request body for as long as the caller remains authorized. Raises Unauthorized."""
     authorization = _authorization(request)
-    async for part in body_parts(request):
-        if not await entrance.is_accepted(authorization):
+    async for chunk in body_chunks(request):
+        if not await authenticator.is_accepted(authorization):
             raise Unauthorized(_REVOKED)
-        yield part
+        yield chunk
 
 
 def _authorization(request: web.BaseRequest) -> str | None:
@@ -226,13 +230,13 @@ def _authorization(request: web.BaseRequest) -> str | None:
 
 def _buffered_response(response: ApiResponse, request: web.BaseRequest) -> web.Response:
     """Convert a non-streaming API response to an aiohttp response."""
-    headers = {**_HEADERS_OF_ALL, "Content-Type": response.content_type, **_HEADERS.get(response.status, {})}
+    headers = {**_COMMON_HEADERS, "Content-Type": response.content_type, **_STATUS_HEADERS.get(response.status, {})}
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED:
         headers["Allow"] = ", ".join(allowed_methods(request.raw_path.partition("?")[0]))
-    whole = web.Response(body=response.body, status=response.status, headers=headers)
+    http_response = web.Response(body=response.body, status=response.status, headers=headers)
     if not request.content.is_eof():
-        whole.force_close()  # The rest of the body may or may not arrive, so the next request cannot be found.
-    return whole
+        http_response.force_close()  # The rest of the body may or may not arrive, so the next request cannot be found.
+    return http_response
 
 
 def _closing_error(error: TaskdError, request: web.BaseRequest) -> web.Response:
@@ -246,27 +250,29 @@ async def _send_stream(
     request: web.BaseRequest,
     response: ApiResponse,
     stream: AsyncIterator[bytes],
-    entrance: UnixAuthenticator | TokenAuthenticator,
+    authenticator: UnixAuthenticator | TokenAuthenticator,
 ) -> web.StreamResponse:
     """Send a stream with backpressure, for as long as the caller remains authorized.
 
     Raises ConnectionError if the stream breaks, so that the client sees that it is truncated.
     """
-    out = web.StreamResponse(status=response.status, headers={**_HEADERS_OF_ALL, "Content-Type": response.content_type})
+    http_response = web.StreamResponse(
+        status=response.status, headers={**_COMMON_HEADERS, "Content-Type": response.content_type}
+    )
     # Other streams may stall indefinitely, for example in `taskd logs | less`.
-    stalled_s = STALLED_S if response.content_type == TAR else None
+    stall_timeout_s = STALL_TIMEOUT_S if response.content_type == TAR else None
     try:
         if request.version >= (1, 1):
-            out.enable_chunked_encoding()
-        await out.prepare(request)
+            http_response.enable_chunked_encoding()
+        await http_response.prepare(request)
         authorization = _authorization(request)
-        async for part in stream:
-            if not await entrance.is_accepted(authorization):
+        async for chunk in stream:
+            if not await authenticator.is_accepted(authorization):
                 raise Unauthorized(_REVOKED)
-            async with asyncio.timeout(stalled_s):
-                await out.write(part)
-        async with asyncio.timeout(stalled_s):
-            await out.write_eof()
+            async with asyncio.timeout(stall_timeout_s):
+                await http_response.write(chunk)
+        async with asyncio.timeout(stall_timeout_s):
+            await http_response.write_eof()
     except TimeoutError:
         if request.transport is not None:
             request.transport.abort()  # A normal close would wait until the client has read the buffered data.
@@ -276,24 +282,24 @@ async def _send_stream(
         raise ConnectionResetError(error.message) from None
     finally:
         await close_stream(stream)
-    return out
+    return http_response
 
 
 # -- Connections -------------------------------------------------------------------------------------------------------
 
 
-class _Http(web.Server):
+class _HttpServer(web.Server):
     """Creates the protocol objects for connections."""
 
     def __init__(
         self,
         handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
-        entrance: UnixAuthenticator | TokenAuthenticator,
+        authenticator: UnixAuthenticator | TokenAuthenticator,
         failures: FailedRequests,
     ) -> None:
         super().__init__(handler, handler_cancellation=True)
         self.failures = failures
-        self.entrance = entrance
+        self.authenticator = authenticator
         self.by_user: Counter[str] = Counter()  # connections by user, or by address if the user is unknown
         self.anonymous: AnonymousConnections[_Connection] = AnonymousConnections(ANONYMOUS_MAX)
 
@@ -304,7 +310,7 @@ class _Http(web.Server):
 class _Connection(HttpConnection):
     """One connection and its caller."""
 
-    def __init__(self, http: _Http) -> None:
+    def __init__(self, http: _HttpServer) -> None:
         super().__init__(
             http,
             keepalive_timeout=IDLE_TIMEOUT_S,
@@ -315,7 +321,7 @@ class _Connection(HttpConnection):
             lingering_time=LINGER_S,
         )
         self.caller: Caller | None = None
-        self.refusal: TaskdError | None = None
+        self.rejection: TaskdError | None = None
         self.source = ""
         self.identified = asyncio.Event()  # set when `caller` and `rejection` are final
         self._identifying: asyncio.Task[None] | None = None
@@ -326,54 +332,54 @@ class _Connection(HttpConnection):
         """Identify the caller. If there are too many connections, respond with an error and close immediately."""
         super().connection_made(transport)
         http = self._http
-        if isinstance(http.entrance, UnixAuthenticator):
+        if isinstance(http.authenticator, UnixAuthenticator):
             peer = transport.get_extra_info("socket")
-            self._identifying = asyncio.get_running_loop().create_task(self._identify(http.entrance, peer))
+            self._identifying = asyncio.get_running_loop().create_task(self._identify(http.authenticator, peer))
             return
         address = transport.get_extra_info("peername")
-        self.source = plain_host(address[0]) if address else "unknown"
-        if self._count_or_refuse(self.source, is_admin=False):
+        self.source = normalize_host(address[0]) if address else "unknown"
+        if self._admit_or_reject(self.source, is_admin=False):
             if http.anonymous.is_full:
                 http.anonymous.evict().abort()
             http.anonymous.add(self, self.source)
         self.identified.set()  # Each request has its own token.
 
-    async def _identify(self, entrance: UnixAuthenticator, peer: socket.socket) -> None:
+    async def _identify(self, authenticator: UnixAuthenticator, peer: socket.socket) -> None:
         """Look up the user at the other end of the Unix socket, set `caller` or `rejection`, and apply the limits."""
         try:
-            self.source = source_of(peer)
+            self.source = describe_peer(peer)
             uid = self.source.partition("uid")[2]
             # Count by UID until the name is known, so that one user's slow lookups cannot lock out other users.
-            self._count_for(uid)
+            self._charge_to(uid)
             if self._http.by_user[uid] > USER_CONNECTIONS_MAX:
-                self._refuse()
+                self._reject_over_limit()
                 return
-            self.caller = await entrance.admit(peer)
-            self._count_or_refuse(self.caller.user, is_admin=self.caller.is_admin)
+            self.caller = await authenticator.admit(peer)
+            self._admit_or_reject(self.caller.user, is_admin=self.caller.is_admin)
         except (TaskdError, OSError) as error:
-            self.refusal = (
+            self.rejection = (
                 error if isinstance(error, TaskdError) else Unavailable(f"your user cannot be looked up: {error}")
             )
-            self._count_or_refuse(self._user, is_admin=False)
+            self._admit_or_reject(self._user, is_admin=False)
         finally:
             self.identified.set()
 
-    def _count_or_refuse(self, user: str, *, is_admin: bool) -> bool:
+    def _admit_or_reject(self, user: str, *, is_admin: bool) -> bool:
         """Count this connection against a user. If that exceeds a limit, reject it and return False."""
         http = self._http
-        self._count_for(user)
+        self._charge_to(user)
         # Local administrators have a reserve, so that two users cannot lock them out.
         connections_max = CONNECTIONS_MAX + CONNECTIONS_MAX // 16 if is_admin else CONNECTIONS_MAX
         if not is_admin and http.by_user[user] > USER_CONNECTIONS_MAX:
-            self._refuse()
+            self._reject_over_limit()
         elif len(http.connections) > connections_max:
-            http.failures.failed(CONNECTIONS, _TOO_MANY)
-            self._refuse()
+            http.failures.failed(CONNECTIONS, _TOO_MANY_CONNECTIONS)
+            self._reject_over_limit()
         elif not is_admin or len(http.connections) <= CONNECTIONS_MAX:
             http.failures.succeeded(CONNECTIONS)
         return self.transport is not None
 
-    def _count_for(self, user: str) -> None:
+    def _charge_to(self, user: str) -> None:
         """Count this connection against this user only, or against no user if the name is empty."""
         if self._user:
             self._http.by_user -= Counter((self._user,))
@@ -381,11 +387,11 @@ class _Connection(HttpConnection):
             self._http.by_user[user] += 1
         self._user = user
 
-    def _refuse(self) -> None:
+    def _reject_over_limit(self) -> None:
         """Send a "too many connections" error without waiting for a request, and close the connection."""
-        self.refusal = RateLimited()  # Never sent; it stops a request that already arrived from being executed.
+        self.rejection = RateLimited()  # Never sent; it stops a request that already arrived from being executed.
         if self.transport is not None:
-            self.transport.write(_raw_error_response(_TOO_MANY))
+            self.transport.write(_raw_error_response(_TOO_MANY_CONNECTIONS))
             self.force_close()
 
     def abort(self) -> None:
@@ -398,7 +404,7 @@ class _Connection(HttpConnection):
         if self._identifying is not None:
             self._identifying.cancel()
         self._http.anonymous.remove(self)
-        self._count_for("")
+        self._charge_to("")
 
     def response_for(self, error: TaskdError, request: web.BaseRequest) -> web.Response:
         """Build an error response with the API's headers."""

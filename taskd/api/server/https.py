@@ -14,17 +14,17 @@ from pathlib import Path
 
 from taskd.api.server.rate_limits import AnonymousConnections
 from taskd.errors import ConfigError
-from taskd.util.system.private_files import changing, read_private, save_private
+from taskd.util.system.private_files import locked_for_update, read_private, save_private
 
-HANDSHAKE_S = 5.0
-SHUTDOWN_S = 2.0
+HANDSHAKE_TIMEOUT_S = 5.0
+SHUTDOWN_TIMEOUT_S = 2.0
 # Concurrent handshakes. One client may open this many connections, so a burst of calls is not treated as an attack.
 HANDSHAKES_MAX = 256
-PAUSE_S = 0.002  # At HANDSHAKES_MAX, wait this long for a handshake to finish before dropping one.
-TROUBLE_PAUSE_S = 0.5  # Delay when this process is out of file descriptors or memory.
+EVICTION_DELAY_S = 0.002  # At HANDSHAKES_MAX, wait this long for a handshake to finish before dropping one.
+ACCEPT_BACKOFF_S = 0.5  # Delay when this process is out of file descriptors or memory.
 CERTIFICATE_NAME = "api.crt"
 KEY_NAME = "api.key"
-_VALID = timedelta(days=3650)
+_CERTIFICATE_LIFETIME = timedelta(days=3650)
 
 
 class TlsListener:
@@ -61,32 +61,32 @@ class TlsListener:
         loop = asyncio.get_running_loop()
         while True:
             if self._handshakes.is_full:
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(EVICTION_DELAY_S)
                 if self._handshakes.is_full:
                     self._handshakes.evict().cancel()
             try:
                 connection, address = await loop.sock_accept(self._listener)
             except OSError:
-                await asyncio.sleep(TROUBLE_PAUSE_S)
+                await asyncio.sleep(ACCEPT_BACKOFF_S)
                 continue
-            task = loop.create_task(self._shake_hands(connection))
-            self._handshakes.add(task, plain_host(address[0]))
+            task = loop.create_task(self._handshake(connection))
+            self._handshakes.add(task, normalize_host(address[0]))
             self._tasks.add(task)
-            task.add_done_callback(self._forget)
+            task.add_done_callback(self._on_handshake_done)
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _on_handshake_done(self, task: asyncio.Task[None]) -> None:
         self._handshakes.remove(task)
         self._tasks.discard(task)
 
-    async def _shake_hands(self, connection: socket.socket) -> None:
+    async def _handshake(self, connection: socket.socket) -> None:
         """Perform the TLS handshake. Failures are not logged: scanners and broken clients would fill the log."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol,
                 connection,
                 ssl=self.context,
-                ssl_handshake_timeout=HANDSHAKE_S,
-                ssl_shutdown_timeout=SHUTDOWN_S,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+                ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
             )
         except (OSError, TimeoutError):  # ssl.SSLError is an OSError.
             connection.close()
@@ -109,7 +109,7 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def fingerprint_of(certificate: Path) -> str:
+def certificate_fingerprint(certificate: Path) -> str:
     """Return the hex SHA-256 of the first certificate in a file, which clients can pin. Raises ConfigError."""
     end = "-----END CERTIFICATE-----"
     try:
@@ -119,7 +119,7 @@ def fingerprint_of(certificate: Path) -> str:
         raise ConfigError(f"{certificate} is not a certificate: {error}") from None
 
 
-def validity_of(certificate: Path) -> tuple[datetime, datetime]:
+def certificate_validity(certificate: Path) -> tuple[datetime, datetime]:
     """Return when the first certificate in a file becomes valid and when it expires. Raises ConfigError."""
     from cryptography import x509  # noqa: PLC0415  # most daemons only use their socket
 
@@ -130,14 +130,14 @@ def validity_of(certificate: Path) -> tuple[datetime, datetime]:
     return first.not_valid_before_utc, first.not_valid_after_utc
 
 
-def own_certificate(directory: Path) -> tuple[Path, Path]:
+def ensure_self_signed_certificate(directory: Path) -> tuple[Path, Path]:
     """Return the paths of this node's self-signed certificate and key, creating them if needed.
 
     The key is private; the certificate is not. May block while another daemon creates them. Raises ConfigError.
     """
     certificate = directory / CERTIFICATE_NAME
     key = directory / KEY_NAME
-    with changing(key):  # Daemons on one machine start concurrently and share both files.
+    with locked_for_update(key):  # Daemons on one machine start concurrently and share both files.
         if read_private(key) is None or not certificate.exists():
             certificate_pem, key_pem = _make_certificate(socket.gethostname())
             # Otherwise a crash between the two writes could leave a mismatched certificate and key.
@@ -174,7 +174,7 @@ def _make_certificate(host: str) -> tuple[str, str]:
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + _VALID)
+        .not_valid_after(now + _CERTIFICATE_LIFETIME)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .sign(key, SHA256())
@@ -183,6 +183,6 @@ def _make_certificate(host: str) -> tuple[str, str]:
     return certificate.public_bytes(Encoding.PEM).decode(), key_pem.decode()
 
 
-def plain_host(host: str) -> str:
+def normalize_host(host: str) -> str:
     """Strip the prefix that an IPv4 address has on an IPv6 socket."""
     return host.removeprefix("::ffff:")

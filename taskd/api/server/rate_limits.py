@@ -12,7 +12,7 @@ from taskd.api.time_slicing import FairShare
 from taskd.transport.token_bucket import TokenBucket
 
 BURST_S = 2.0  # A user's burst is this many seconds' worth of requests.
-USERS_KEPT = 1024
+BUCKETS_MAX = 1024
 # Memory for large bodies, held from their first bytes until the response. Further bodies are not read until memory is
 # free.
 BODIES_BYTES_MAX = 256 << 20
@@ -37,7 +37,7 @@ class RateLimit:
         if not self._per_s:
             return True
         bucket = self._buckets.pop(user, None) or TokenBucket(self._per_s, self._burst, now)
-        if len(self._buckets) >= USERS_KEPT:
+        if len(self._buckets) >= BUCKETS_MAX:
             # Drop the least recently used bucket, which is full or nearly full.
             del self._buckets[next(iter(self._buckets))]
         self._buckets[user] = bucket
@@ -59,13 +59,13 @@ class AnonymousConnections(Generic[Connection]):
     lock out others.
     """
 
-    def __init__(self, at_most: int) -> None:
-        self._at_most = at_most
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._addresses: dict[Connection, str] = {}  # in order of arrival
 
     @property
     def is_full(self) -> bool:
-        return len(self._addresses) >= self._at_most
+        return len(self._addresses) >= self._limit
 
     def add(self, connection: Connection, address: str) -> None:
         self._addresses[connection] = address

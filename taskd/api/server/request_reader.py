@@ -16,10 +16,10 @@ SKIPPED_BYTES_MAX = 1 << 30
 BODY_TIMEOUT_S = 60.0  # Time for the whole body to arrive. A local client sends 16 MiB in a fraction of a second.
 QUERY_FIELDS_MAX = 64
 # Bodies up to this size do not count against the memory limits. Across all connections, they take at most 128 MiB.
-SMALL_BYTES = 256 << 10
+SMALL_BODY_BYTES = 256 << 10
 
 
-def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
+def parse_target(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
     """Return the path (still percent-encoded) and the query. Raises InvalidRequest."""
     target = request.raw_path
     if not target.startswith("/"):
@@ -42,7 +42,7 @@ def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
 
 
 async def read_body(
-    request: web.BaseRequest, bytes_max: int, user: str, bodies: FairShare, held: AsyncExitStack
+    request: web.BaseRequest, bytes_max: int, user: str, bodies: FairShare, reservations: AsyncExitStack
 ) -> bytes:
     """Read the whole body. A large body first reserves memory, which is released when `reservations` is closed.
 
@@ -59,37 +59,37 @@ async def read_body(
         if len(body) > bytes_max:
             raise _too_large(bytes_max)
         return body
-    accept_body(request)
-    parts: list[bytes] = []
+    send_continue(request)
+    chunks: list[bytes] = []
     size = 0
     is_large = False
     clock = asyncio.get_running_loop().time
     try:
-        async with asyncio.timeout(BODY_TIMEOUT_S) as reading:
-            while part := await content.readany():
-                parts.append(part)
-                size += len(part)
+        async with asyncio.timeout(BODY_TIMEOUT_S) as timeout:
+            while chunk := await content.readany():
+                chunks.append(chunk)
+                size += len(chunk)
                 if size > bytes_max:
                     raise _too_large(bytes_max)
-                if size > SMALL_BYTES and not is_large:
+                if size > SMALL_BODY_BYTES and not is_large:
                     is_large = True
-                    reading.reschedule(None)  # Waiting for memory does not count against the client.
-                    await _reserve_memory(held, bodies, user, request.content_length or bytes_max)
-                    reading.reschedule(clock() + BODY_TIMEOUT_S)
+                    timeout.reschedule(None)  # Waiting for memory does not count against the client.
+                    await _reserve_memory(reservations, bodies, user, request.content_length or bytes_max)
+                    timeout.reschedule(clock() + BODY_TIMEOUT_S)
     except TimeoutError:
         raise TooSlow() from None
     except web.RequestPayloadError as error:
         raise InvalidRequest(f"the body cannot be read: {error}") from None
-    return b"".join(parts)
+    return b"".join(chunks)
 
 
-async def _reserve_memory(held: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
+async def _reserve_memory(reservations: AsyncExitStack, bodies: FairShare, user: str, size_bytes: int) -> None:
     """Reserve memory for a large body until `reservations` is closed. Raises Overloaded after a timeout."""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            await held.enter_async_context(bodies.hold(user, size_bytes))
+            await reservations.enter_async_context(bodies.hold(user, size_bytes))
     except TimeoutError:
-        details = {"owner": user} if bodies.is_beyond_share(user, size_bytes) else {}
+        details = {"owner": user} if bodies.exceeds_share(user, size_bytes) else {}
         raise Overloaded(
             "too many large requests at the same time", advice="try again later", details=details
         ) from None
@@ -103,11 +103,11 @@ def archive_size(request: web.BaseRequest) -> int:
     return request.content_length
 
 
-async def body_parts(request: web.BaseRequest) -> AsyncIterator[bytes]:
+async def body_chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:
     """Yield the body as it arrives. "100 Continue", if expected, is sent only when the first chunk is needed."""
-    accept_body(request)
-    while part := await request.content.readany():
-        yield part
+    send_continue(request)
+    while chunk := await request.content.readany():
+        yield chunk
 
 
 async def skip_body(request: web.BaseRequest) -> None:
@@ -118,15 +118,15 @@ async def skip_body(request: web.BaseRequest) -> None:
     if _expects_continue(request):
         return
     try:
-        left_bytes = SKIPPED_BYTES_MAX
-        while not request.content.at_eof() and left_bytes > 0:
+        remaining_bytes = SKIPPED_BYTES_MAX
+        while not request.content.at_eof() and remaining_bytes > 0:
             async with asyncio.timeout(BODY_TIMEOUT_S):
-                left_bytes -= len(await request.content.readany())
+                remaining_bytes -= len(await request.content.readany())
     except TimeoutError:
         raise TooSlow() from None
 
 
-def accept_body(request: web.BaseRequest) -> None:
+def send_continue(request: web.BaseRequest) -> None:
     """Send "100 Continue" if the client expects it."""
     if _expects_continue(request) and request.transport is not None:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")

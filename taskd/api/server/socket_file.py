@@ -13,9 +13,9 @@ from pathlib import Path
 from taskd.api.server.unix_socket import open_socket
 from taskd.errors import ConfigError
 from taskd.util.formats.problem import Problem
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
-CHECK_S = 3.0
+CHECK_INTERVAL_S = 3.0
 
 _log = logging.getLogger("taskd")
 
@@ -47,9 +47,9 @@ class SocketFile:
     async def keep_listening(self, on_new_listener: Callable[[socket.socket], None]) -> None:
         """Listen again whenever the file is gone. Runs until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             try:
-                listener = await asyncio.wrap_future(in_own_thread(self._restore))  # The file system may hang.
+                listener = await asyncio.wrap_future(run_in_new_thread(self._restore))  # The file system may hang.
             except OSError:
                 continue  # No thread could be started, or the file just changed. Retry at the next check.
             except ConfigError as error:

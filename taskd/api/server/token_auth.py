@@ -11,12 +11,12 @@ from taskd.api.server.rate_limits import RateLimit
 from taskd.api.server.tokens import Token, TokenFile, digest
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Overloaded, Unauthorized
-from taskd.util.system.named_path import NamedPath
+from taskd.util.system.path_executor import PathExecutor
 
 GUESSES_BURST = 20.0  # Invalid tokens that one address may send in a burst. Valid tokens are always accepted.
 GUESSES_PER_S = 1.0
 TOKEN_CHARS_MAX = 200
-UNKNOWN = "this token is unknown or was revoked"
+UNKNOWN_MESSAGE = "this token is unknown or was revoked"
 
 
 class TokenAuthenticator:
@@ -26,10 +26,10 @@ class TokenAuthenticator:
     for the operator, and may be called often.
     """
 
-    def __init__(self, path: Path, complain: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
         self._file = TokenFile(path)
-        self.disk = NamedPath(str(path), "requests over HTTPS are refused")
-        self._complain = complain
+        self.disk = PathExecutor(str(path), "requests over HTTPS are refused")
+        self._warn = warn
         self._version: tuple[int, int, int] | None = None
         self._tokens: dict[str, Token] = {}
         self._guess_limit = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
@@ -39,19 +39,19 @@ class TokenAuthenticator:
 
         Raises Unauthorized, DiskUnresponsive, or Overloaded after too many invalid tokens from this address.
         """
-        token, why = await self._find(authorization)
+        token, reason = await self._find(authorization)
         if token is not None:
             may_change = token.role != "read-only"
             caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
             return caller, f"token {token.name} from {address}"
         if not self._guess_limit.take(address, time.monotonic()):
-            self._complain(f"too many requests without a valid token: address={address}")
+            self._warn(f"too many requests without a valid token: address={address}")
             raise Overloaded(
                 "too many requests without a valid token", advice="try again later", details={"owner": address}
             )
         if authorization is not None:
-            self._complain(f"a request without a valid token was rejected: address={address}")
-        raise Unauthorized(why)
+            self._warn(f"a request without a valid token was rejected: address={address}")
+        raise Unauthorized(reason)
 
     async def is_accepted(self, authorization: str | None) -> bool:
         """Whether this header is still valid, since a response may outlive its token. Raises DiskUnresponsive."""
@@ -67,12 +67,12 @@ class TokenAuthenticator:
         try:
             await self.disk.run(self._refresh)
         except (ConfigError, OSError) as error:
-            self._complain(f"tokens cannot be checked: {error}")
-            return None, UNKNOWN
+            self._warn(f"tokens cannot be checked: {error}")
+            return None, UNKNOWN_MESSAGE
         # The token is looked up by its digest, so the lookup time reveals nothing about the token.
         token = self._tokens.get(digest(secret))
         if token is None:
-            return None, UNKNOWN
+            return None, UNKNOWN_MESSAGE
         if token.has_expired(time.time()):
             return None, "the token has expired"
         return token, ""

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.errors import ConfigError, NotFound
-from taskd.util.system.private_files import changing, read_private, save_private
+from taskd.util.system.private_files import locked_for_update, read_private, save_private
 
 Role = Literal["user", "admin", "read-only"]
 
@@ -30,7 +30,7 @@ class Token(Struct, frozen=True):
     name: str
     user: str
     role: Role
-    made_utc: float = msgspec.field(name="made_s")
+    created_utc: float = msgspec.field(name="made_s")
     expires_utc: float = msgspec.field(name="expires_s")
     sha256: str
 
@@ -67,13 +67,13 @@ class TokenFile:
         except msgspec.DecodeError as error:
             raise ConfigError(f"{self.path} is not a token file: {error}") from None
 
-    def make(self, name: str, user: str, role: Role, now_utc: float, expires_utc: float) -> str:
+    def create(self, name: str, user: str, role: Role, now_utc: float, expires_utc: float) -> str:
         """Create a token and return its secret, which is not stored.
 
         Raises ConfigError, including if an unexpired token already has this name.
         """
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
-        with changing(self.path):
+        with locked_for_update(self.path):
             tokens = [token for token in self.load() if not token.has_expired(now_utc)]
             if any(token.name == name for token in tokens):
                 raise ConfigError(f"the token {name!r} already exists: revoke it first, or choose another name")
@@ -84,13 +84,13 @@ class TokenFile:
 
     def revoke(self, name: str) -> None:
         """Remove a token. Raises NotFound, ConfigError."""
-        with changing(self.path):
+        with locked_for_update(self.path):
             tokens = self.load()
-            left = [token for token in tokens if token.name != name]
-            if len(left) == len(tokens):
+            remaining = [token for token in tokens if token.name != name]
+            if len(remaining) == len(tokens):
                 known = ", ".join(token.name for token in tokens) or "none"
                 raise NotFound(f"there is no token {name!r}; there are: {known}")
-            self._save(left)
+            self._save(remaining)
 
     def _save(self, tokens: list[Token]) -> None:
         save_private(self.path, msgspec.json.format(msgspec.json.encode(tokens)).decode(), force=True)

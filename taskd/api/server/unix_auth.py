@@ -20,7 +20,7 @@ import struct
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
 from taskd.util.system import linux, user_directory, user_pool
-from taskd.util.system.socket_group import command_to_add
+from taskd.util.system.socket_group import add_to_group_command
 from taskd.util.system.user_directory import UserDirectory
 
 ADMIN_GROUP = "taskd-admin"
@@ -38,7 +38,7 @@ class UnixAuthenticator:
         self._group = group
         self._pause_group = pause_group
         self._is_open_to_others = bool(mode & 0o002)
-        self._own_uid = os.geteuid()
+        self._daemon_uid = os.geteuid()
 
     async def is_accepted(self, authorization: str | None) -> bool:
         """Always True, because the kernel already identified the caller."""
@@ -48,20 +48,20 @@ class UnixAuthenticator:
         """Authenticate the peer and return it as a Caller. Raises Forbidden, UserDirectoryUnresponsive, OSError."""
         _, uid, gid = peer_credentials(peer)
         user = await self._users.user_name(uid)
-        if uid in (0, self._own_uid):
+        if uid in (0, self._daemon_uid):
             return Caller(user, is_admin=True)
         if user in user_pool.NAMES:
-            return _owner_of(user)
+            return _caller_for_pool_user(user)
         try:
-            groups = {gid, *_groups_of_process(peer)}
+            groups = {gid, *_peer_groups(peer)}
         except OSError:  # The kernel is too old or numbers the option differently, or the process has too many groups.
             groups = set(await self._users.groups_of(user, gid))
         if await self._users.group_id(ADMIN_GROUP) in groups:
             return Caller(user, is_admin=True)
         if self._is_open_to_others or await self._users.group_id(self._group) in groups:
             return Caller(user, is_admin=False, may_pause=await self._users.group_id(self._pause_group) in groups)
-        remedy = f"; an administrator can run `{command_to_add([user], self._group)}`" if self._group else ""
-        raise Forbidden(f"the user {user} may not use this socket{remedy}")
+        advice = f"; an administrator can run `{add_to_group_command([user], self._group)}`" if self._group else ""
+        raise Forbidden(f"the user {user} may not use this socket{advice}")
 
     def may_connect(self, user: str) -> bool:
         """Whether a new login by this user would be admitted. Blocks if the user directory hangs. Raises OSError."""
@@ -69,18 +69,18 @@ class UnixAuthenticator:
             account = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.
             return user == "root" or user.isdecimal()  # UserDirectory returns these names without a passwd record.
-        if account.pw_uid in (0, self._own_uid) or self._is_open_to_others:
+        if account.pw_uid in (0, self._daemon_uid) or self._is_open_to_others:
             return True
         groups = linux.group_list(user, account.pw_gid)
         return any(user_directory.group_id(name) in groups for name in (self._group, ADMIN_GROUP))
 
 
-def _owner_of(pool_user: str) -> Caller:
+def _caller_for_pool_user(pool_user: str) -> Caller:
     """Return the caller for a task that connects as `pool_user`, a system account leased to the task's owner.
 
     The task acts as its owner, but never as an administrator. Raises Forbidden, OSError.
     """
-    lease = user_pool.Leases().of(pool_user)
+    lease = user_pool.Leases().get(pool_user)
     if lease is None:
         raise Forbidden(f"the user {pool_user} is not leased to any task owner")
     return Caller(
@@ -93,13 +93,13 @@ def peer_credentials(peer: socket.socket) -> tuple[int, int, int]:
     return _CREDENTIALS.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
 
 
-def source_of(peer: socket.socket) -> str:
+def describe_peer(peer: socket.socket) -> str:
     """Describe the peer process for the audit log."""
     pid, uid, _ = peer_credentials(peer)
     return f"pid {pid} uid {uid}"
 
 
-def _groups_of_process(peer: socket.socket) -> tuple[int, ...]:
+def _peer_groups(peer: socket.socket) -> tuple[int, ...]:
     """Return the peer process's supplementary group IDs from the kernel. Raises OSError."""
     packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
     return struct.unpack(f"{len(packed) // 4}I", packed)

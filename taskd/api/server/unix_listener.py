@@ -25,8 +25,8 @@ from taskd.errors import Unavailable
 
 READ_BYTES = 256 << 10
 WRITE_BUFFER_BYTES = 64 << 10  # High-water mark. Writing resumes at a quarter of this.
-ACCEPTS_A_TURN = 32
-TROUBLE_PAUSE_S = 0.5  # Delay when this process is out of file descriptors or memory.
+ACCEPT_BATCH_SIZE = 32
+ACCEPT_BACKOFF_S = 0.5  # Delay when this process is out of file descriptors or memory.
 RETRY_S = 1.0
 
 _buffer = memoryview(bytearray(READ_BYTES))  # Shared, because only the event loop reads.
@@ -69,7 +69,7 @@ class UnixListener:
 
     def _accept(self) -> None:
         """Accept a batch of pending connections. After an error, such as too many open files, pause briefly."""
-        for _ in range(ACCEPTS_A_TURN):
+        for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 connection, _ = self._listener.accept()
             except BlockingIOError:
@@ -77,7 +77,7 @@ class UnixListener:
             except OSError as error:
                 self._failures.failed(CONNECTIONS, Unavailable(f"no connection can be accepted: {error.strerror}"))
                 self._loop.remove_reader(self._listener.fileno())
-                self._resume = self._loop.call_later(TROUBLE_PAUSE_S, self._listen)
+                self._resume = self._loop.call_later(ACCEPT_BACKOFF_S, self._listen)
                 return
             _UnixTransport(connection, self._make_protocol())
 

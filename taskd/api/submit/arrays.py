@@ -13,24 +13,30 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import decode
-from taskd.api.parameters import parsed
+from taskd.api.parameters import parse_field
 from taskd.api.service import ParamsCheck, Service
-from taskd.api.submit import entry_files
+from taskd.api.submit import per_task_files
 from taskd.core.events import NewTask
 from taskd.core.tasks import arrays
-from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, NUMBER_MAX
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, BLOCK_BYTES_MAX, BLOCK_ITEMS
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.schema.tasks import ArrayRequest, Submission
-from taskd.util.formats.limits import ENTRIES_MAX, ITEMS_BYTES_MAX
-from taskd.util.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders, item_placeholders, variable_of
+from taskd.util.formats.limits import ARRAY_TASKS_MAX, ITEMS_BYTES_MAX
+from taskd.util.formats.placeholders import (
+    ITEM_BRACES,
+    NAME_PATTERN,
+    Placeholders,
+    item_placeholders,
+    shell_variable_name,
+)
 
 RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.
-ENTRY_BYTES_MAX = 64 << 10  # Per array task. Small, because the leader materializes a thousand in one batch.
+ARRAY_TASK_BYTES_MAX = 64 << 10  # Per array task. Small, because the leader materializes a thousand in one batch.
 PLACEHOLDERS_MAX = 128  # Per task. The leader substitutes them for a thousand array tasks in one batch.
-CHECKED_PARAMS = 1000  # Array tasks whose params are validated at submission. The worker validates the rest.
+CHECKED_PARAMS_MAX = 1000  # Array tasks whose params are validated at submission. The worker validates the rest.
 
 _RANGE = re.compile(r" *+([0-9]{1,8})(?:-([0-9]{1,8}))? *+")
 _STEP = re.compile(r"[0-9]{1,8} *")
@@ -40,15 +46,15 @@ _TAKES_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")  # as in `b
 _SHELL_VARIABLE = re.compile(
     r"_|PATH|HOME|IFS|PWD|ENV|TMPDIR|RANDOM|SECONDS|LINENO|OPTIND|SHELLOPTS|PS4|PPID|E?UID|(BASH|LD|TASKD)_.*"
 )
-_list = msgspec.json.Decoder(list[msgspec.Raw])
-_texts = msgspec.json.Decoder(list[str])
+_list_decoder = msgspec.json.Decoder(list[msgspec.Raw])
+_strings_decoder = msgspec.json.Decoder(list[str])
 
 
-def array_ids(origin: bytes, service: Service) -> list[bytes]:
+def array_ids(submitted_id: bytes, service: Service) -> list[bytes]:
     """Return the possible IDs of an array submitted as `submitted_id`: under the current cluster key, then the
     previous.
     """
-    return [arrays.array_id(origin, digest) for digest in service.node.digests(origin.hex())]
+    return [arrays.array_id(submitted_id, digest) for digest in service.node.digests(submitted_id.hex())]
 
 
 async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | None, service: Service) -> NewTask:
@@ -57,56 +63,60 @@ async def new_array(task: NewTask, submission: Submission, check: ParamsCheck | 
     `check` validates a handler's params. Raises InvalidRequest or TooLarge with the invalid field.
     """
     spec = task.spec
-    asked = submission.array
-    assert asked is not None
-    given = [source for source in (asked.numbers, bytes(asked.items), asked.packed) if source]
-    if len(given) != 1:
+    requested = submission.array
+    assert requested is not None
+    sources = [source for source in (requested.numbers, bytes(requested.items), requested.packed) if source]
+    if len(sources) != 1:
         raise InvalidRequest("specify exactly one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_utc:
         raise InvalidRequest("a sweep has no deadline; `timeout` limits each of its tasks", field="deadline")
-    if len(task.spec_bytes) > ENTRY_BYTES_MAX:
-        raise TooLarge(f"one task of a sweep is limited to {ENTRY_BYTES_MAX} bytes: move the rest into a file")
-    if asked.names:
-        spec = _with_parameters(spec, asked)
+    if len(task.spec_bytes) > ARRAY_TASK_BYTES_MAX:
+        raise TooLarge(f"one task of a sweep is limited to {ARRAY_TASK_BYTES_MAX} bytes: move the rest into a file")
+    if requested.names:
+        spec = _with_parameters(spec, requested)
     else:
-        _check_items_are_not_code(spec, asked)
-    copies = _count_placeholders(spec, submission)
-    array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, spec, copies))
-    array = replace(array, max_concurrent=asked.max_concurrent, max_failures=asked.max_failures, names=asked.names)
+        _check_no_shell_injection(spec, requested)
+    repeats = _count_placeholders(spec, submission)
+    array = await (
+        _parse_indexes(requested.numbers, service) if requested.numbers else _pack_items(requested, spec, repeats)
+    )
+    array = replace(
+        array, max_concurrent=requested.max_concurrent, max_failures=requested.max_failures, names=requested.names
+    )
     if submission.send_each:
-        array = entry_files.with_archives(replace(array, send=submission.send_each), submission.per_task_archives)
+        array = per_task_files.with_archives(replace(array, send=submission.send_each), submission.per_task_archives)
     spec = replace(spec, array=array)
     # A repeated submission keeps its original ID, even if the cluster key has changed since.
     ids = array_ids(task.id, service)
     known = await service.tasks.rows(ids)
     new = NewTask(known[0].id if known else ids[0], spec, encode(spec))
-    entries = arrays.Entries(new.id, spec)
+    array_tasks = arrays.ArrayTaskBuilder(new.id, spec)
     if array.send:
-        await entry_files.check_complete(array, entries, service.time_slicer)
+        await per_task_files.check_complete(array, array_tasks, service.time_slicer)
 
-    await _check_first_params(array, entries, check, service)
+    await _check_first_params(array, array_tasks, check, service)
     return new
 
 
 async def _check_first_params(
-    array: ArraySpec, entries: arrays.Entries, check: ParamsCheck | None, service: Service
+    array: ArraySpec, array_tasks: arrays.ArrayTaskBuilder, check: ParamsCheck | None, service: Service
 ) -> None:
     """Build and validate the params of the first CHECKED_PARAMS_MAX array tasks. Raises InvalidRequest."""
 
-    def check_entry(number: int) -> None:
+    def check_task(index: int) -> None:
         try:
-            params = entries.spec(number).params
+            params = array_tasks.spec(index).params
         except ValueError as error:
-            raise InvalidRequest(f"item {number} cannot be merged over the params: {error}", field="params") from None
+            raise InvalidRequest(f"item {index} cannot be merged over the params: {error}", field="params") from None
         if check is not None:
             check(params)
 
-    await service.time_slicer.each(check_entry, list(islice(arrays.numbers_from(array, 0), CHECKED_PARAMS)))
+    await service.time_slicer.each(check_task, list(islice(arrays.indexes_from(array, 0), CHECKED_PARAMS_MAX)))
 
 
-def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
+def _check_no_shell_injection(spec: TaskSpec, requested: ArrayRequest) -> None:
     """Raise InvalidRequest for a placeholder such as `{}` in shell code, where an item could inject a command."""
-    if asked.numbers:
+    if requested.numbers:
         return
     for placeholder in item_placeholders("\n".join([spec.shell, *shell_code(spec.argv)])):
         text = f"`{placeholder}` is not substituted into shell code, where a line could run as code"
@@ -114,31 +124,31 @@ def _check_items_are_not_code(spec: TaskSpec, asked: ArrayRequest) -> None:
         raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {literal}', field="shell" if spec.shell else "argv")
 
 
-def _with_parameters(spec: TaskSpec, asked: ArrayRequest) -> TaskSpec:
+def _with_parameters(spec: TaskSpec, requested: ArrayRequest) -> TaskSpec:
     """Validate an array with named parameters. If its command uses a shell, pass the values as variables."""
-    if spec.type != "command" or asked.numbers or spec.software == SLURM_JOB:
+    if spec.type != "command" or requested.numbers or spec.software == SLURM_JOB:
         raise InvalidRequest("only a command with `items` or `packed` can have names", field="array.names")
-    has_duplicates = len(set(asked.names)) < len(asked.names)
-    are_well_formed = all(re.fullmatch(NAME_PATTERN, name) for name in asked.names)
+    has_duplicates = len(set(requested.names)) < len(requested.names)
+    are_well_formed = all(re.fullmatch(NAME_PATTERN, name) for name in requested.names)
     if has_duplicates or not are_well_formed:
         raise InvalidRequest("a name appears twice, or ends with a line break", field="array.names")
     codes = [spec.shell] if spec.shell else list(shell_code(spec.argv))
     if not codes:
         return spec
-    if names_in_code := Placeholders(asked.names).names_in("\n".join(codes)):
+    if names_in_code := Placeholders(requested.names).names_in("\n".join(codes)):
         name = names_in_code[0]
         text = f"{{{name}}} is not substituted into shell code, where a value could run as a command"
         literal = f"For literal braces, write {{{{{name}}}}}"
         raise InvalidRequest(
-            f'{text}: write "${variable_of(name)}". {literal}', field="shell" if spec.shell else "argv"
+            f'{text}: write "${shell_variable_name(name)}". {literal}', field="shell" if spec.shell else "argv"
         )
-    return replace(spec, env=spec.env | _shell_variables(spec, asked))
+    return replace(spec, env=spec.env | _shell_variables(spec, requested))
 
 
-def _shell_variables(spec: TaskSpec, asked: ArrayRequest) -> dict[str, str]:
+def _shell_variables(spec: TaskSpec, requested: ArrayRequest) -> dict[str, str]:
     """Map each parameter's shell variable to its placeholder. Raises InvalidRequest if a variable name is taken."""
-    variables = {variable_of(name): f"{{{name}}}" for name in asked.names}
-    if len(variables) < len(asked.names):
+    variables = {shell_variable_name(name): f"{{{name}}}" for name in requested.names}
+    if len(variables) < len(requested.names):
         raise InvalidRequest(
             "two names map to the same shell variable, because . becomes _: rename one", field="array.names"
         )
@@ -158,27 +168,27 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
     is_in_options = False
     has_option_c = False
     previous = ""
-    for word in argv:
+    for argument in argv:
         takes_value = _TAKES_VALUE.fullmatch(previous) is not None
-        previous = word
-        if is_in_options and word.startswith(("-", "+")) and " " not in word:
-            has_option_c |= _OPTION_C.fullmatch(word) is not None
+        previous = argument
+        if is_in_options and argument.startswith(("-", "+")) and " " not in argument:
+            has_option_c |= _OPTION_C.fullmatch(argument) is not None
         elif not (is_in_options and takes_value):
             if has_option_c:
-                yield word
-            is_in_options = _SHELL.fullmatch(word) is not None
+                yield argument
+            is_in_options = _SHELL.fullmatch(argument) is not None
             has_option_c = False
 
 
-def check_each(task: Submission, check: ParamsCheck | None) -> int:
+def check_many_params(task: Submission, check: ParamsCheck | None) -> int:
     """Validate the params of a `many` task, and return the number of calls. Raises InvalidRequest."""
     if task.array is not None:
         raise InvalidRequest("specify either `many` or `array`", field="many")
     field = "params"
     try:
-        parts = decode(_list, task.params)
-        for place, params in enumerate(parts):
-            field = f"params[{place}]"
+        parts = decode(_list_decoder, task.params)
+        for position, params in enumerate(parts):
+            field = f"params[{position}]"
             if check is not None:
                 check(bytes(params))
     except InvalidRequest as error:
@@ -187,7 +197,7 @@ def check_each(task: Submission, check: ParamsCheck | None) -> int:
     return len(parts)
 
 
-async def _read_numbers(text: str, service: Service) -> ArraySpec:
+async def _parse_indexes(text: str, service: Service) -> ArraySpec:
     """Parse index ranges such as "1-400,512" into an array. Raises InvalidRequest, TooLarge."""
     if text.count(",") >= RANGES_MAX:
         raise TooLarge(f"at most {RANGES_MAX} ranges are allowed", field="array.numbers")
@@ -196,15 +206,15 @@ async def _read_numbers(text: str, service: Service) -> ArraySpec:
     ranges.sort()
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest("a number appears twice", field="array.numbers")
-    if sum(last - first + 1 for first, last in ranges) > ENTRIES_MAX:
-        raise TooLarge(f"a sweep has at most {ENTRIES_MAX} tasks", field="array.numbers")
+    if sum(last - first + 1 for first, last in ranges) > ARRAY_TASKS_MAX:
+        raise TooLarge(f"a sweep has at most {ARRAY_TASKS_MAX} tasks", field="array.numbers")
     return ArraySpec(tuple(ranges))
 
 
 def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
     """Add a range such as "5-9". With a step, as in "0-100:10", each index becomes a separate range."""
-    whole, colon, step_text = text.partition(":")
-    first, last = read_range(whole)
+    range_text, colon, step_text = text.partition(":")
+    first, last = parse_range(range_text)
     step = int(step_text) if _STEP.fullmatch(step_text) else 0
     if colon and not step:
         raise InvalidRequest(f"{text[:40]!r} is not a range with a step, such as 0-100:10", field="array.numbers")
@@ -216,41 +226,43 @@ def _add_ranges(text: str, ranges: list[tuple[int, int]]) -> None:
         raise TooLarge(f"at most {RANGES_MAX} numbers can be given with a step: use --each", field="array.numbers")
 
 
-def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
+def parse_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
     """Parse a range such as "5-9" or "5" into its inclusive bounds. Raises InvalidRequest."""
     if found := _RANGE.fullmatch(text):
         first_text, last_text = found.groups()
         first = int(first_text)
         last = int(last_text) if last_text else first
-        if first <= last <= NUMBER_MAX:
+        if first <= last <= ARRAY_INDEX_MAX:
             return first, last
-    text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the maximum is {NUMBER_MAX}"
+    text = f"{text[:40]!r} is not a range of numbers, such as 1-400; the maximum is {ARRAY_INDEX_MAX}"
     raise InvalidRequest(text, field=field)
 
 
-async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> ArraySpec:
+async def _pack_items(requested: ArrayRequest, spec: TaskSpec, repeats: int) -> ArraySpec:
     """Validate each item, and return an array with the items in compressed blocks, indexed from 1.
 
     `repeats` is how often placeholders repeat an item in one task, which lowers the item size limit.
     """
-    is_valid, what = _kind_of_items(asked, spec)
-    item_bytes_max = (ENTRY_BYTES_MAX - len(encode(spec))) // (1 + copies)
-    field = "array.packed" if asked.packed else "array.items"
+    is_valid, expected = _item_validator(requested, spec)
+    item_bytes_max = (ARRAY_TASK_BYTES_MAX - len(encode(spec))) // (1 + repeats)
+    field = "array.packed" if requested.packed else "array.items"
     blocks: list[bytes] = []
     size = 0
     count = 0
-    for block, items in _blocks(asked):
+    for block, items in _blocks(requested):
         size += len(block)
         follows_short_block = count % BLOCK_ITEMS != 0
         if follows_short_block or not 0 < len(items) <= BLOCK_ITEMS:
             raise InvalidRequest(f"each block must have {BLOCK_ITEMS} items; only the last may have fewer", field=field)
-        if count == ENTRIES_MAX or size > ITEMS_BYTES_MAX:
-            text = f"a sweep has at most {ENTRIES_MAX} items, which may take up to {ITEMS_BYTES_MAX} bytes when packed"
+        if count == ARRAY_TASKS_MAX or size > ITEMS_BYTES_MAX:
+            text = (
+                f"a sweep has at most {ARRAY_TASKS_MAX} items, which may take up to {ITEMS_BYTES_MAX} bytes when packed"
+            )
             raise TooLarge(f"{text}: split it into several sweeps", field=field)
         for item in map(bytes, items):
             count += 1
             if not is_valid(item) or len(item) > item_bytes_max or b"\\u0000" in item:
-                text = f"item {count} must be {what} of at most {item_bytes_max} bytes, without NUL characters"
+                text = f"item {count} must be {expected} of at most {item_bytes_max} bytes, without NUL characters"
                 raise InvalidRequest(text, field=field)
             try:
                 msgspec.json.decode(item)  # The leader decodes it much later, when it can no longer reject it.
@@ -261,16 +273,16 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
     return ArraySpec(((1, count),), items=tuple(blocks))
 
 
-def _kind_of_items(asked: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[bytes], bool], str]:
+def _item_validator(requested: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[bytes], bool], str]:
     """Return a validator for one item's JSON, and a human-readable description of what it requires."""
     if spec.type != "command":
         return (lambda item: item.startswith(b"{")), "an object"
-    if not asked.names:
+    if not requested.names:
         return (lambda item: item.startswith(b'"')), "text"
 
     def has_all_values(item: bytes) -> bool:
         try:
-            return len(_texts.decode(item)) == len(asked.names)
+            return len(_strings_decoder.decode(item)) == len(requested.names)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return False
 
@@ -286,28 +298,28 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
         text = "\n".join([*texts, *spec.env.values()])
         placeholders = Placeholders(names)
         count = placeholders.count_in(text)
-        copies = max(Counter(placeholders.names_in(text)).values(), default=0)
+        repeats = max(Counter(placeholders.names_in(text)).values(), default=0)
     else:
         text = "\n".join(texts)
         count = len(ITEM_BRACES.findall(text))
-        copies = len(item_placeholders(text))
+        repeats = len(item_placeholders(text))
     if count > PLACEHOLDERS_MAX:
         raise TooLarge(
             f"a task of a sweep can have at most {PLACEHOLDERS_MAX} placeholders, but this one has {count}",
             field="argv",
         )
-    return copies
+    return repeats
 
 
-def _blocks(asked: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
+def _blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
     """Yield each packed block together with its unpacked items."""
-    for place, block in enumerate(asked.packed):
-        yield block, parsed(arrays.unpacked, block, f"array.packed[{place}]")
-    if asked.packed:
+    for position, block in enumerate(requested.packed):
+        yield block, parse_field(arrays.unpack_items, block, f"array.packed[{position}]")
+    if requested.packed:
         return
-    if bytes(asked.items).count(b",") >= COMMAS_MAX:
+    if bytes(requested.items).count(b",") >= COMMAS_MAX:
         raise TooLarge("this many items must be sent as `packed`", field="array.items")
-    found = decode(_list, asked.items)
+    found = decode(_list_decoder, requested.items)
     if not found:
         raise InvalidRequest("there are no items", field="array.items")
     for start in range(0, len(found), BLOCK_ITEMS):

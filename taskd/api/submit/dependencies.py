@@ -7,27 +7,27 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from taskd.api.bodies import has_list, locate
-from taskd.api.conditions import conditions, read_condition
+from taskd.api.bodies import is_list, prefix_error_field
+from taskd.api.conditions import merge_conditions, parse_condition
 from taskd.api.ids import parse_id
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ParamsCheck, Service
 from taskd.api.submit.after_files import check_sources
 from taskd.api.submit.arrays import new_array
 from taskd.api.sweeps import Sweeps
-from taskd.api.unwritten_entries import rows_of
+from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import TaskSpec, decode_spec, encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.schema.tasks import Submission
 
-WHOLE_TASKS = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in batches.
+ATOMIC_TASKS_MAX = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in batches.
 
 
-async def complete(
+async def resolve_arrays_and_dependencies(
     tasks: list[NewTask],
     linked: Mapping[int, tuple[Submission, ParamsCheck | None]],
-    own_ids: Mapping[bytes, int],
+    client_ids: Mapping[bytes, int],
     request: ApiRequest,
     service: Service,
 ) -> None:
@@ -47,20 +47,20 @@ async def complete(
         if name.startswith("@"):
             return index_by_name.get(name[1:])
         task_id = parse_id(name.lower())
-        return own_ids.get(task_id) if task_id is not None else None
+        return client_ids.get(task_id) if task_id is not None else None
 
-    async def find(name: str, index: int, field: str) -> bytes:
+    async def resolve(name: str, index: int, field: str) -> bytes:
         """Resolve a reference in the `after` field of the task at `index` to a task ID."""
         earlier = index_of(name)
         if earlier is not None and earlier < index:
-            if len(tasks) > WHOLE_TASKS:
-                raise TooLarge(f"at most {WHOLE_TASKS} tasks can refer to each other", field=field)
+            if len(tasks) > ATOMIC_TASKS_MAX:
+                raise TooLarge(f"at most {ATOMIC_TASKS_MAX} tasks can refer to each other", field=field)
             return tasks[earlier].id
         if name.startswith("@"):
             raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
         if name not in stored_ids:
             # An empty name becomes a space, because `find_row` treats an empty string as the task in the URL.
-            stored_ids[name] = await sweeps.current(await find_row(request, service, name or " ", field))
+            stored_ids[name] = await sweeps.current_id(await find_row(request, service, name or " ", field))
             await asyncio.sleep(0)  # One task can reference thousands of others.
         return stored_ids[name]
 
@@ -73,23 +73,23 @@ async def complete(
             if submission.array is not None:
                 tasks[index] = await new_array(tasks[index], submission, check, service)
             upstreams = [
-                replace(condition, id=await find(name, index, f"after[{number}]"))
-                for number, (name, condition) in enumerate(map(read_condition, submission.after))
+                replace(condition, id=await resolve(name, index, f"after[{number}]"))
+                for number, (name, condition) in enumerate(map(parse_condition, submission.after))
             ]
             if upstreams:
-                spec = replace(tasks[index].spec, after=conditions(upstreams))
+                spec = replace(tasks[index].spec, after=merge_conditions(upstreams))
                 tasks[index] = NewTask(tasks[index].id, spec, encode(spec))
             if submission.after_files:
-                check_sources(tasks[index].spec.owner, await _earlier_specs(tasks[index].spec, tasks, service))
+                check_sources(tasks[index].spec.owner, await _upstream_specs(tasks[index].spec, tasks, service))
         except TaskdError as error:
-            if has_list(request.body):
-                locate(error, index)
+            if is_list(request.body):
+                prefix_error_field(error, index)
             raise
 
 
-async def _earlier_specs(spec: TaskSpec, submitted: list[NewTask], service: Service) -> dict[bytes, TaskSpec]:
+async def _upstream_specs(spec: TaskSpec, submitted: list[NewTask], service: Service) -> dict[bytes, TaskSpec]:
     """Return the specs of a task's upstream tasks, by ID."""
     ids = {condition.id for condition in spec.after}
-    found = {task.id: task.spec for task in submitted[:WHOLE_TASKS] if task.id in ids}
-    rows = await rows_of(list(ids - found.keys()), service)
+    found = {task.id: task.spec for task in submitted[:ATOMIC_TASKS_MAX] if task.id in ids}
+    rows = await rows_with_unmaterialized(list(ids - found.keys()), service)
     return found | dict(await service.time_slicer.each(lambda row: (row.id, decode_spec(row.spec)), rows))

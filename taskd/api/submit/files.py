@@ -11,11 +11,11 @@ import msgspec
 from msgspec import convert
 from msgspec.structs import replace
 
-from taskd.api.bodies import answer
+from taskd.api.bodies import json_response
 from taskd.api.endpoints.cluster import TAR_TYPE
 from taskd.api.selection import find_row
-from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
-from taskd.api.submit import entry_files
+from taskd.api.service import ApiRequest, ApiResponse, LocalReads, Service
+from taskd.api.submit import per_task_files
 from taskd.api.task_views import result_of_row
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, SOFTWARE_LABEL, is_label_key
 from taskd.core.tasks.spec import FilesSpec, ProjectSpec, SubmitDir
@@ -35,14 +35,14 @@ from taskd.schema.tasks import (
 from taskd.util.formats.limits import INPUT_BYTES_MAX
 
 
-class _FilesOfResult(msgspec.Struct):
+class _ResultFiles(msgspec.Struct):
     """The file-related fields of a TaskResult."""
 
     files: FilesView | None = None
     snapshot: SnapshotFilesView | None = None
 
 
-_result = msgspec.json.Decoder(_FilesOfResult)
+_result = msgspec.json.Decoder(_ResultFiles)
 
 
 async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
@@ -58,14 +58,14 @@ async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
     """File store usage per owner."""
-    return answer(await service.node.file_store())
+    return json_response(await service.node.file_store())
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
     """The archive of the files that a task returned, from its record or the file store."""
-    if service.node.leads or await service.node.own_reads() is OwnReads.ALL:
+    if service.node.leads or await service.node.local_reads() is LocalReads.ALL:
         row = await find_row(request, service)
-        result: TaskResult | _FilesOfResult = result_of_row(row, service, request.caller)
+        result: TaskResult | _ResultFiles = result_of_row(row, service, request.caller)
     else:
         # Relay only the lookup of the archive name. A large archive would delay all other messages between the two
         # nodes.
@@ -85,7 +85,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
     return await service.node.get_archive(request.caller, files.name)
 
 
-def implied_by(task: Submission) -> tuple[str, ...]:
+def software_constraints(task: Submission) -> tuple[str, ...]:
     """Validate the `input` and `software` fields, and return the constraint that a worker must have that software.
 
     Raises InvalidRequest, TooLarge.
@@ -93,42 +93,42 @@ def implied_by(task: Submission) -> tuple[str, ...]:
     if task.type != "command" and (task.input or task.type != "python"):
         raise InvalidRequest("only a command supports this field", field="input" if task.input else "software")
     if len(task.input) > INPUT_BYTES_MAX:
-        text = f"the input is {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
-        raise TooLarge(f"{text}: store it as a file, and reference it in `input_file`", field="input")
+        problem = f"the input is {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
+        raise TooLarge(f"{problem}: store it as a file, and reference it in `input_file`", field="input")
     if task.software and not is_label_key(task.software):
         raise InvalidRequest(f"{task.software!r} cannot be the name of software on a worker", field="software")
     return (SOFTWARE_LABEL + task.software,) if task.software else ()
 
 
-def directory_of(task: Submission, files: FilesSpec | None) -> str:
+def validated_cwd(task: Submission, files: FilesSpec | None) -> str:
     """Validate and return a command's working directory. Raises InvalidRequest."""
     if not (task.cwd.startswith("/") or files is not None):
         raise InvalidRequest("specify an absolute path: it refers to a directory on the worker", field="cwd")
     if task.fetch and task.cwd.startswith("/"):
-        text = "only files in the task's own directory can be fetched, and this command would write to another one"
-        raise InvalidRequest(f"{text}: omit `cwd` or `fetch`", field="cwd")
+        problem = "only files in the task's own directory can be fetched, and this command would write to another one"
+        raise InvalidRequest(f"{problem}: omit `cwd` or `fetch`", field="cwd")
     if task.resume and task.cwd.startswith("/"):
-        text = "only the task's own directory is snapshotted, and this command would write to another one"
-        raise InvalidRequest(f"{text}: omit `cwd` or `resume`", field="cwd")
+        problem = "only the task's own directory is snapshotted, and this command would write to another one"
+        raise InvalidRequest(f"{problem}: omit `cwd` or `resume`", field="cwd")
     if "\0" in task.cwd:
         raise InvalidRequest("a NUL character cannot be part of a path", field="cwd")
     return task.cwd
 
 
-def files_of(task: Submission) -> FilesSpec:
+def build_files_spec(task: Submission) -> FilesSpec:
     """Validate a submission's file fields and return them as a FilesSpec. Raises InvalidRequest."""
-    entry_files.check_use(task)
+    per_task_files.check_per_task_files(task)
     if task.after_files:
         _check_after_files(task)
     if task.resume and task.type != "command":
         raise InvalidRequest("only a command has a directory in which it can resume", field="resume")
     if not _type_allows_files(task):
-        given = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
-        field = next((name for name, value in given.items() if value), "input_file")
+        file_fields = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
+        field = next((name for name, value in file_fields.items() if value), "input_file")
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:
         raise InvalidRequest("specify either `input` or `input_file`, not both", field="input_file")
-    start = _start_of(task)
+    start = _start_directory(task)
     levels_up_max = start.count("/") + 1 if start else 0
     for pattern in expand_braces(task.fetch):
         levels_up, rest = split_parents(pattern)
@@ -160,9 +160,9 @@ def _check_data_links(task: Submission) -> None:
             raise InvalidRequest(f"{link!r} is the task's directory, or is inside other data", field="data")
 
 
-def check_archive_count(files: FilesSpec, of_entries: int, field: str) -> None:
+def check_archive_count(files: FilesSpec, per_task_count: int, field: str) -> None:
     """Raise InvalidRequest if a task has too many archives, including its per-task archives."""
-    count = len(files.needed) + of_entries
+    count = len(files.required_archives) + per_task_count
     if files.input:
         count -= 1  # The file for stdin does not count.
     if count > FILES_MAX:
@@ -184,13 +184,13 @@ def _check_after_files(task: Submission) -> None:
     if not task.after:
         raise InvalidRequest("specify the tasks whose files this task needs, with --after ID", field="after_files")
     if task.cwd.startswith("/"):
-        text = "the files arrive in the task's own directory, and this command would start in another one"
-        raise InvalidRequest(f"{text}: omit `cwd`", field="after_files")
-    if f"{_start_of(task)}/{after_files.DIRECTORY}".lstrip("/") in task.data:
+        problem = "the files arrive in the task's own directory, and this command would start in another one"
+        raise InvalidRequest(f"{problem}: omit `cwd`", field="after_files")
+    if f"{_start_directory(task)}/{after_files.DIRECTORY}".lstrip("/") in task.data:
         raise InvalidRequest(f"the files of earlier tasks arrive in {after_files.DIRECTORY}/: rename it", field="data")
 
 
-def _start_of(task: Submission) -> str:
+def _start_directory(task: Submission) -> str:
     """Return the directory in which a command starts, relative to its files."""
     return task.project.directory if task.project is not None else ""
 
@@ -219,7 +219,7 @@ def _check_inner_path(path: str, field: str) -> None:
         raise InvalidRequest(f"{path!r} is not a normalized path inside the task's directory", field=field)
 
 
-def constraints_of(files: FilesSpec) -> tuple[str, ...]:
+def file_constraints(files: FilesSpec) -> tuple[str, ...]:
     """Return the constraints that a worker must satisfy to handle these files."""
     project = files.project
     constraints = [FILES_LABEL]
@@ -232,7 +232,7 @@ def constraints_of(files: FilesSpec) -> tuple[str, ...]:
     return tuple(constraints)
 
 
-def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | None:
+def build_submit_dir(task: Submission, directory: SubmitDirectory) -> SubmitDir | None:
     """Return the submitter's working directory if the command should start there. Raises InvalidRequest."""
     if "\0" in directory.path:
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
@@ -243,7 +243,7 @@ def submit_dir_of(task: Submission, directory: SubmitDirectory) -> SubmitDir | N
     # A task with `cwd` starts there, and a task with files starts in a scratch directory.
     if task.cwd or task.data or task.project or task.send_each or task.after_files:
         return None
-    uses_own_files = task.send or task.fetch or task.resume
-    if task.type == "command" and uses_own_files:
+    uses_scratch_files = task.send or task.fetch or task.resume
+    if task.type == "command" and uses_scratch_files:
         return None
     return SubmitDir(directory.path, directory.inode, directory.uid, directory.required)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from msgspec.structs import asdict
 
-from taskd.api.ids import RequestIds, earlier_keyed_ids, keyed_id
+from taskd.api.ids import RequestIds, candidate_keyed_ids, keyed_id
 from taskd.api.service import Service
 from taskd.api.submit.arrays import array_ids
 from taskd.core.events import NewTask
@@ -15,7 +15,7 @@ from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 
-ROWS_AT_ONCE = 100  # Reading one batch takes less than a millisecond.
+ROWS_PER_BATCH = 100  # Reading one batch takes less than a millisecond.
 # Two submissions of one task may differ in these fields. All others are compared, so a new field is never overlooked.
 _NOT_COMPARED = {
     "submitted_s",  # Times depend on when the task is submitted.
@@ -39,7 +39,9 @@ _NOT_COMPARED = {
 }
 
 
-async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
+async def ids_for_idempotency_key(
+    user: str, key: str, body: bytes, service: Service
+) -> tuple[Callable[[int], bytes], bool]:
     """Return a function that maps a task index to its ID, and whether this Idempotency-Key was used before.
 
     The key was used before if any candidate ID of its first task exists, in which case the same IDs are reused. After a
@@ -49,7 +51,7 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
     now_utc = service.node.now_utc()
     digests = service.node.digests(f"{user}\0{key}")
     for digest in digests:
-        candidates = earlier_keyed_ids(digest, now_utc)
+        candidates = candidate_keyed_ids(digest, now_utc)
         first_id_by_row_id = {first: first for first in candidates}
         if may_be_array:
             first_id_by_row_id |= {array: first for first in candidates for array in array_ids(first, service)}
@@ -58,22 +60,22 @@ async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tupl
     return RequestIds(keyed_id(digests[0], now_utc), now_utc).id, False
 
 
-async def count_known(tasks: list[NewTask], service: Service) -> int:
+async def count_existing(tasks: list[NewTask], service: Service) -> int:
     """Count the tasks that already exist. Tasks that have since been deleted count as new.
 
     Raises Conflict if an existing task has a different owner or content.
     """
     count = 0
-    for start in range(0, len(tasks), ROWS_AT_ONCE):
-        submitted = tasks[start : start + ROWS_AT_ONCE]
+    for start in range(0, len(tasks), ROWS_PER_BATCH):
+        submitted = tasks[start : start + ROWS_PER_BATCH]
         if not (stored := await service.tasks.stored_ids(submitted)):
             await asyncio.sleep(0)
             continue
-        part = {task.id: task.spec for task in submitted}
+        specs_by_id = {task.id: task.spec for task in submitted}
 
-        def compare(row: TaskRow, part: dict[bytes, TaskSpec] = part) -> None:
-            spec = part[row.id]
-            if row.owner != spec.owner or _content(decode_spec(row.spec)) != _content(spec):
+        def compare(row: TaskRow, specs_by_id: dict[bytes, TaskSpec] = specs_by_id) -> None:
+            spec = specs_by_id[row.id]
+            if row.owner != spec.owner or _compared_fields(decode_spec(row.spec)) != _compared_fields(spec):
                 raise Conflict(
                     f"task {id_text(row.id)} already exists with different content: "
                     "use a new Idempotency-Key or a new ID for each new task"
@@ -83,6 +85,6 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
     return count
 
 
-def _content(spec: TaskSpec) -> dict[str, object]:
+def _compared_fields(spec: TaskSpec) -> dict[str, object]:
     """Return the fields that must be equal for two submissions to count as the same task."""
     return {name: value for name, value in asdict(spec).items() if name not in _NOT_COMPARED}

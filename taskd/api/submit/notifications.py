@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.ids import run_ids
-from taskd.api.submit.dependencies import WHOLE_TASKS
+from taskd.api.submit.dependencies import ATOMIC_TASKS_MAX
 from taskd.api.task_views import command_text
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import NOTIFY, Backoff, Condition, Notification, TaskSpec, encode
@@ -26,7 +26,7 @@ TITLE_CHARS_MAX = 80
 
 
 def notifications_for(
-    tasks: list[NewTask], *, only_failures: bool = False, but: Container[bytes] = ()
+    tasks: list[NewTask], *, only_failures: bool = False, exclude: Container[bytes] = ()
 ) -> list[NewTask]:
     """Create the `notify` tasks for one request: one per owner and address.
 
@@ -34,28 +34,30 @@ def notifications_for(
     skipped. With `only_failures` (used for scheduled runs), no message is sent on success.
     """
     groups = defaultdict[tuple[str, str, str, bool], list[int]](list)
-    for place, task in enumerate(tasks):
+    for index, task in enumerate(tasks):
         spec = task.spec
-        if spec.notify is not None and spec.type != NOTIFY and task.id not in but:
+        if spec.notify is not None and spec.type != NOTIFY and task.id not in exclude:
             is_quiet = only_failures or spec.notify.only_failures
-            groups[spec.owner, spec.origin, spec.notify.address, is_quiet].append(place)
+            groups[spec.owner, spec.origin, spec.notify.address, is_quiet].append(index)
     added = []
-    for (_, _, address, is_quiet), places in groups.items():
-        for start in range(0, len(places), WHOLE_TASKS):  # Only a retry can need more than one batch.
-            part = places[start : start + WHOLE_TASKS]
-            notify_task = _notify_task([tasks[place] for place in part], Notification(address, is_quiet))
+    for (_, _, address, is_quiet), indexes in groups.items():
+        for start in range(0, len(indexes), ATOMIC_TASKS_MAX):  # Only a retry can need more than one batch.
+            batch = indexes[start : start + ATOMIC_TASKS_MAX]
+            notify_task = _notify_task([tasks[index] for index in batch], Notification(address, is_quiet))
             added.append(notify_task)
-            for place in part:
-                spec = replace(tasks[place].spec, notify=Notification(address, is_quiet, notify_task.id))
-                tasks[place] = NewTask(tasks[place].id, spec, encode(spec))
+            for index in batch:
+                spec = replace(tasks[index].spec, notify=Notification(address, is_quiet, notify_task.id))
+                tasks[index] = NewTask(tasks[index].id, spec, encode(spec))
     return added
 
 
-def check_whole(tasks: list[NewTask]) -> None:
+def check_fits_one_commit(tasks: list[NewTask]) -> None:
     """Raise TooLarge if these tasks plus their `notify` tasks do not fit in one commit."""
     addresses = {task.spec.notify.address for task in tasks if task.spec.notify is not None}
-    if addresses and len(tasks) + len(addresses) > WHOLE_TASKS:
-        raise TooLarge(f"a list with `notify` must have fewer than {WHOLE_TASKS} tasks: use a sweep", field="notify")
+    if addresses and len(tasks) + len(addresses) > ATOMIC_TASKS_MAX:
+        raise TooLarge(
+            f"a list with `notify` must have fewer than {ATOMIC_TASKS_MAX} tasks: use a sweep", field="notify"
+        )
 
 
 def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
-from taskd.api.submit.entry_files import with_newer_archives
-from taskd.api.submit.files import check_archive_count, constraints_of, files_of
+from taskd.api.submit.files import build_files_spec, check_archive_count, file_constraints
+from taskd.api.submit.per_task_files import with_newer_archives
 from taskd.core.tasks.spec import TaskSpec
 from taskd.errors import Forbidden, InvalidRequest
 from taskd.schema.tasks import FileReplacement, Submission
 
 
-def has_sent_files(spec: TaskSpec) -> bool:
+def has_input_archives(spec: TaskSpec) -> bool:
     """Whether a task is a command with `send`, `data` or `project`."""
     files = spec.files
     if spec.array is not None and spec.array.send:
@@ -24,18 +24,18 @@ def has_sent_files(spec: TaskSpec) -> bool:
     return bool(files.send or files.data or files.project)
 
 
-def by_task(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacement]:
+def replacements_by_task_id(replacements: Sequence[FileReplacement]) -> dict[bytes, FileReplacement]:
     """Index the replacements by the IDs of the tasks being retried. Raises InvalidRequest."""
-    found: dict[bytes, FileReplacement] = {}
-    for place, replacement in enumerate(replacements):
+    by_id: dict[bytes, FileReplacement] = {}
+    for index, replacement in enumerate(replacements):
         if not (replacement.send or replacement.data or replacement.project or replacement.per_task_archives):
-            raise InvalidRequest("specify `send`, `data`, `project` or `per_task_archives`", field=f"files[{place}]")
+            raise InvalidRequest("specify `send`, `data`, `project` or `per_task_archives`", field=f"files[{index}]")
         for text in replacement.ids:
             task_id = parse_id(text.lower())
-            if task_id is None or task_id in found:
-                raise InvalidRequest(f"{text!r} is not a full task ID, or appears twice", field=f"files[{place}].ids")
-            found[task_id] = replacement
-    return found
+            if task_id is None or task_id in by_id:
+                raise InvalidRequest(f"{text!r} is not a full task ID, or appears twice", field=f"files[{index}].ids")
+            by_id[task_id] = replacement
+    return by_id
 
 
 def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str) -> TaskSpec:
@@ -44,7 +44,7 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
     """
     if spec.owner != user:  # The files are code that would run with the owner's permissions.
         raise Forbidden(f"the task belongs to {spec.owner}, and only its owner can replace its files")
-    if spec.files is None or not has_sent_files(spec):
+    if spec.files is None or not has_input_archives(spec):
         raise InvalidRequest(
             "only a command with `send`, `data` or `project` can have its files replaced", field="files"
         )
@@ -58,7 +58,7 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
         cwd=spec.cwd,
         software=spec.software,
     )
-    files = replace(files_of(submission), after_files=spec.files.after_files)
+    files = replace(build_files_spec(submission), after_files=spec.files.after_files)
     if spec.array is not None:
         check_archive_count(files, len(spec.array.send), "files")
     array = spec.array
@@ -67,7 +67,7 @@ def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str)
             raise InvalidRequest("only an array can have per-task files", field="files")
         array = with_newer_archives(array, replacement.per_task_archives)
     constraints = list(spec.constraints)
-    for implied in constraints_of(spec.files):
+    for implied in file_constraints(spec.files):
         if implied in constraints:
             constraints.remove(implied)  # Only once, because the user may have specified the same constraint.
-    return replace(spec, array=array, files=files, constraints=(*constraints, *constraints_of(files)))
+    return replace(spec, array=array, files=files, constraints=(*constraints, *file_constraints(files)))

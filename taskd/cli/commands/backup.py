@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from taskd.cli.output import note, print_json, size_text, warn
-from taskd.cli.session import Session, daemon_beside, pass_session
+from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import ConfigError, TaskdError
@@ -42,15 +42,15 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
         raise ConfigError(f"{path} already exists; use --force to replace it")
     partial = path.with_name(f".{path.name}.partial")
     try:
-        _receive_from_scheduler(session, partial)
-        with BackupFile(partial) as made:
-            made.check()
+        _download_from_scheduler(session, partial)
+        with BackupFile(partial) as backup_file:
+            backup_file.verify()
         os.replace(partial, path)
         sync_directory(path.parent)
     finally:
         with contextlib.suppress(OSError):
             partial.unlink()
-    manifest = made.manifest
+    manifest = backup_file.manifest
     if as_json:
         print_json({name: getattr(manifest, name) for name in manifest.__struct_fields__})
     else:
@@ -96,55 +96,60 @@ def restore(
 ) -> None:
     """Restore a backup into the state directory of a stopped scheduler."""
     from taskd.config import settings as config
-    from taskd.daemon.admin.restore import not_restored, require_key
-    from taskd.daemon.admin.restore import restore as put_in_place
+    from taskd.daemon.admin.restore import require_key, restore_warnings
+    from taskd.daemon.admin.restore import restore as restore_backup
     from taskd.util.system import paths
 
     settings = config.load(None, os.environ, {"node.key_file": key_file} if key_file else {})
     require_key(config.key_path(settings))
-    directory = state_dir or settings.node.state_dir or paths.places().state
-    done = put_in_place(Path(file), Path(directory), is_forced=force, is_new_node=new_node)
-    missing = not_restored(done.directory, settings)
-    manifest = done.manifest
+    directory = state_dir or settings.node.state_dir or paths.base_directories().state
+    restored = restore_backup(Path(file), Path(directory), is_forced=force, is_new_node=new_node)
+    missing = restore_warnings(restored.directory, settings)
+    manifest = restored.manifest
     if as_json:
-        moved_to = None if done.moved_to is None else str(done.moved_to)
+        moved_to = None if restored.moved_to is None else str(restored.moved_to)
         print_json(
-            {"directory": str(done.directory), "node_id": done.node_id, "moved_to": moved_to, "missing": missing}
+            {
+                "directory": str(restored.directory),
+                "node_id": restored.node_id,
+                "moved_to": moved_to,
+                "missing": missing,
+            }
         )
         return
-    who = f"node {done.node_id}" if done.node_id else "a new node"
-    click.echo(f"restored the state of {manifest.made} into {done.directory}, as {who}")
-    if done.moved_to is not None:
-        click.echo(f"the previous state is now in {done.moved_to}")
-    for sentence in missing:
-        warn(sentence)
+    identity = f"node {restored.node_id}" if restored.node_id else "a new node"
+    click.echo(f"restored the state of {manifest.made} into {restored.directory}, as {identity}")
+    if restored.moved_to is not None:
+        click.echo(f"the previous state is now in {restored.moved_to}")
+    for message in missing:
+        warn(message)
 
 
-def _receive_from_scheduler(session: Session, partial: Path) -> None:
+def _download_from_scheduler(session: Session, partial: Path) -> None:
     """Download the backup to `partial` from this machine's scheduler.
 
     If the scheduler and the worker are separate daemons, whichever started first owns the default socket. A worker
     rejects the request, which is then retried on the scheduler's socket.
     """
     try:
-        _receive(session, partial)
+        _download(session, partial)
     except ApiError as error:
-        scheduler = daemon_beside(session.transport.path, "scheduler") if error.code == "conflict" else None
+        scheduler = sibling_daemon_session(session.transport.path, "scheduler") if error.code == "conflict" else None
         if scheduler is None:
             raise
         with scheduler:
-            _receive(scheduler, partial)
+            _download(scheduler, partial)
 
 
-def _receive(session: Session, partial: Path) -> None:
+def _download(session: Session, partial: Path) -> None:
     """Download the backup to `partial` and fsync it."""
     try:
         with (
             session.transport.open(endpoints.backup()) as stream,
             open(partial, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file,
         ):
-            while part := stream.read():
-                file.write(part)
+            while chunk := stream.read():
+                file.write(chunk)
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:

@@ -6,14 +6,14 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import clean, plural, print_json, size_text, warn
-from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.output import plural, print_json, sanitize, size_text, warn
+from taskd.cli.selection import build_selector, filter_options, ids_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.errors import short_list
 from taskd.schema.directories import Cleaned
 
-WORKERS_NAMED_MAX = 10
+WORKERS_LISTED_MAX = 10
 
 
 @click.command(
@@ -34,32 +34,32 @@ Workers keep their caches of sent files until those expire or space runs out.
 The exit code is 1 if a worker does not respond.""",
 )
 @ids_argument
-@filters
+@filter_options
 @click.option("--json", "as_json", is_flag=True, help="Print what was deleted as JSON.")
 @pass_session
 def clean_tasks(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool) -> int:
     """Delete the files of finished tasks: their directories on the workers, and their sent and returned files."""
-    cleaned = session.read(endpoints.clean(selection(ids, filters)), Cleaned)
+    cleaned = session.read(endpoints.clean(build_selector(ids, filters)), Cleaned)
     if as_json:
         print_json(cleaned)
     else:
-        click.echo("\n".join(map(clean, _report(cleaned))))
+        click.echo("\n".join(map(sanitize, _summary_lines(cleaned))))
     if cleaned.unreachable:
-        warn(clean(f"no response from {', '.join(cleaned.unreachable)}, so the directories there were not deleted"))
+        warn(sanitize(f"no response from {', '.join(cleaned.unreachable)}, so the directories there were not deleted"))
     return int(bool(cleaned.unreachable))
 
 
-def _report(cleaned: Cleaned) -> list[str]:
+def _summary_lines(cleaned: Cleaned) -> list[str]:
     """Return one line for what was deleted, and one per kind of file that was kept."""
     directories = "1 directory" if cleaned.directories == 1 else f"{cleaned.directories:,} directories"
     stored = f", and {size_text(cleaned.stored_bytes)} of files on the schedulers" if cleaned.stored_bytes else ""
-    kinds = "directory or result" if cleaned.in_use == 1 else "directories or results"
-    in_use = f"; kept {cleaned.in_use:,} {kinds} that other tasks still use" if cleaned.in_use else ""
+    noun = "directory or result" if cleaned.in_use == 1 else "directories or results"
+    in_use = f"; kept {cleaned.in_use:,} {noun} that other tasks still use" if cleaned.in_use else ""
     lines = [f"deleted {directories}{stored}{in_use}"]
     if cleaned.shared_inputs:
         lines.append("kept sent files that other tasks share: to delete them, clean those tasks together")
     if cleaned.inline_files:
         lines.append(f"kept {plural(cleaned.inline_files, 'small returned file')}, stored with the task")
     if cleaned.cached_on:
-        lines.append(f"sent files may still be in the caches of {short_list(cleaned.cached_on, WORKERS_NAMED_MAX)}")
+        lines.append(f"sent files may still be in the caches of {short_list(cleaned.cached_on, WORKERS_LISTED_MAX)}")
     return lines

@@ -7,12 +7,12 @@ import time
 import click
 
 from taskd.cli.output import (
-    clean,
     duration_text,
     plural,
     print_fields,
     print_json,
     print_table,
+    sanitize,
     size_text,
     state_text,
 )
@@ -40,12 +40,12 @@ Example:
 @pass_session
 def status(session: Session, as_json: bool) -> int:
     """Show the leader, the standbys, the workers and all problems. Works on any node."""
-    found = session.read(endpoints.cluster(), ClusterView)
+    view = session.read(endpoints.cluster(), ClusterView)
     if as_json:
-        print_json(found)
+        print_json(view)
     else:
-        _print_status(found)
-    return 1 if found.health == "down" else 0
+        _print_status(view)
+    return 1 if view.health == "down" else 0
 
 
 @cluster.command(
@@ -64,36 +64,39 @@ Examples:
 @pass_session
 def files(session: Session, as_json: bool) -> None:
     """Show how much of the file store each owner uses. Administrators only."""
-    found = session.read(endpoints.file_store(), FileStore)
+    store = session.read(endpoints.file_store(), FileStore)
     if as_json:
-        print_json(found)
+        print_json(store)
         return
-    old = (
-        f", and {size_text(found.evictable_bytes)} of old files that are deleted when space is needed"
-        if found.evictable_bytes
+    evictable = (
+        f", and {size_text(store.evictable_bytes)} of old files that are deleted when space is needed"
+        if store.evictable_bytes
         else ""
     )
-    click.echo(f"the file store uses {size_text(found.bytes)} of {size_text(found.bytes_max)}{old}")
-    if found.owners:
+    click.echo(f"the file store uses {size_text(store.bytes)} of {size_text(store.bytes_max)}{evictable}")
+    if store.owners:
         rows = [
-            [clean(usage.owner) or "(unknown)", *map(size_text, (usage.bytes, usage.bytes_max, usage.evictable_bytes))]
-            for usage in found.owners
+            [
+                sanitize(usage.owner) or "(unknown)",
+                *map(size_text, (usage.bytes, usage.bytes_max, usage.evictable_bytes)),
+            ]
+            for usage in store.owners
         ]
         print_table(["OWNER", "SIZE", "LIMIT", "OLD"], rows, flexible=["OWNER"])
 
 
 def _print_status(view: ClusterView) -> None:
     """Print the cluster's health, problems and summary, followed by a table of its schedulers."""
-    click.echo(f"cluster {click.style(clean(view.cluster), bold=True)} is {state_text(view.health)}")
+    click.echo(f"cluster {click.style(sanitize(view.cluster), bold=True)} is {state_text(view.health)}")
     print_problems(view.problems, time.time())
-    _print_key_figures(view)
+    _print_summary(view)
     if view.replicas:
         click.echo()
         _print_schedulers(view)
 
 
-def _print_key_figures(view: ClusterView) -> None:
-    leader = "nobody" if view.leader is None else f"{clean(view.leader_name or '')} (id {view.leader})"
+def _print_summary(view: ClusterView) -> None:
+    leader = "nobody" if view.leader is None else f"{sanitize(view.leader_name or '')} (id {view.leader})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in view.tasks.items())
     nodes = [plural(view.schedulers, "scheduler")]
     is_from_leader = view.by_leader  # Only the leader knows the worker and task counts.
@@ -113,7 +116,7 @@ def _print_key_figures(view: ClusterView) -> None:
             ("slots", slots),
             ("unfinished", (tasks or "no tasks") if is_from_leader else ""),
             ("durability", _durability_text(view) if is_from_leader else ""),
-            ("asked", f"{clean(view.name)} (id {view.node_id}, {'+'.join(view.roles)}){caveat}"),
+            ("asked", f"{sanitize(view.name)} (id {view.node_id}, {'+'.join(view.roles)}){caveat}"),
             ("version", view.version),
         ]
     )
@@ -125,10 +128,10 @@ def _print_schedulers(view: ClusterView) -> None:
     rows = [
         [
             str(replica.node_id),
-            clean(replica.name),
-            _stage_text(replica),
+            sanitize(replica.name),
+            _replication_state_text(replica),
             _lag_text(replica),
-            _note(replica, view, now_utc),
+            _note_text(replica, view, now_utc),
         ]
         for replica in view.replicas
     ]
@@ -154,12 +157,12 @@ def _durability_text(view: ClusterView) -> str:
     return f"{state}: accepted tasks are on one disk; a second scheduler would keep a replica"
 
 
-def _stage_text(replica: SchedulerView) -> str:
+def _replication_state_text(replica: SchedulerView) -> str:
     """Format a scheduler's STATE column: its replication state, such as "standby, in sync"."""
-    stage = replica.replication
-    if stage in ("in_sync", "catching_up"):
-        return f"standby, {state_text(stage)}"
-    return "up" if stage is None else state_text(stage)
+    state = replica.replication
+    if state in ("in_sync", "catching_up"):
+        return f"standby, {state_text(state)}"
+    return "up" if state is None else state_text(state)
 
 
 def _lag_text(replica: SchedulerView) -> str:
@@ -171,14 +174,14 @@ def _lag_text(replica: SchedulerView) -> str:
     return f"{plural(replica.lag_commits, 'commit')}, for {duration_text(replica.lag_s)}"
 
 
-def _note(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
+def _note_text(replica: SchedulerView, view: ClusterView, now_utc: float) -> str:
     """Format a scheduler's NOTE column: when it was last seen, its replication progress, or an imminent takeover."""
-    stage = replica.replication
-    if stage == "away":
+    state = replica.replication
+    if state == "away":
         return f"last seen {duration_text(now_utc - replica.seen)} ago" if replica.seen is not None else ""
     if replica.replicated is not None:
         return f"{plural(replica.replicated, 'task')} replicated so far"
-    can_take_over = stage == "in_sync" and replica.may_lead
+    can_take_over = state == "in_sync" and replica.may_lead
     if can_take_over and view.leader is not None and replica.node_id < view.leader:
         return "will lead soon, because its ID is lower"
     return ""

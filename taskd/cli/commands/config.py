@@ -32,14 +32,14 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
 
     path = Path(argument or file or paths.config_file())
     defaults = settings.Config()
-    loaded = _load(argument or file)
+    loaded = _load_settings(argument or file)
     changed = {key: value for key, value in loaded.items() if value != settings.value_of(defaults, key)}
     if as_json:
         print_json({"file": str(path), "exists": path.exists(), "changed": changed})
         return
-    where = str(path) if path.exists() else f"{path} (does not exist)"
-    differ = "differs from the default" if len(changed) == 1 else "differ from the defaults"
-    click.echo(f"{where}: no errors; {plural(len(changed), 'setting')} {differ}")
+    location = str(path) if path.exists() else f"{path} (does not exist)"
+    verb_phrase = "differs from the default" if len(changed) == 1 else "differ from the defaults"
+    click.echo(f"{location}: no errors; {plural(len(changed), 'setting')} {verb_phrase}")
     print_fields([(key, _setting_text(key, value)) for key, value in changed.items()], indent="  ")
 
 
@@ -54,7 +54,7 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
 )
 def show(file: str | None, as_json: bool) -> None:
     """Show every setting with the value that a daemon would use."""
-    values = _load(file)
+    values = _load_settings(file)
     if as_json:
         print_json(values)
     else:
@@ -62,15 +62,15 @@ def show(file: str | None, as_json: bool) -> None:
             click.echo(f"{key} = {_setting_text(key, value)}".rstrip())
 
 
-def _load(file: str | None) -> dict[str, Any]:
+def _load_settings(file: str | None) -> dict[str, Any]:
     """Return all settings by key, with passwords removed. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.util.formats.urls import without_password
+    from taskd.util.formats.urls import redact_password
 
-    found = settings.load(file or None)
-    values = {key: settings.value_of(found, key) for key in settings.SETTINGS}
-    services = {name: declaration.as_setting(name) for name, declaration in found.worker.services.items()}
-    return {**values, "store.url": without_password(found.store.url), "worker.services": services}
+    effective = settings.load(file or None)
+    values = {key: settings.value_of(effective, key) for key in settings.SETTINGS}
+    services = {name: declaration.as_setting(name) for name, declaration in effective.worker.services.items()}
+    return {**values, "store.url": redact_password(effective.store.url), "worker.services": services}
 
 
 def _setting_text(key: str, value: object) -> str:
@@ -80,7 +80,7 @@ def _setting_text(key: str, value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, dict):
-        return ", ".join(f"{name}={_item_text(key, part)}" for name, part in value.items())
+        return ", ".join(f"{name}={_item_text(key, item)}" for name, item in value.items())
     return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 

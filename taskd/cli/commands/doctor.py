@@ -11,13 +11,13 @@ from collections.abc import Iterator
 import click
 
 from taskd.cli.commands import doctor_gpus
-from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
-from taskd.cli.commands.doctor_service import look_at_installation
-from taskd.cli.commands.doctor_tasks import run_tasks
-from taskd.cli.commands.node import present
-from taskd.cli.output import clean, plural, print_json, state_text, wrapped
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, check_machine
+from taskd.cli.commands.doctor_service import check_installation
+from taskd.cli.commands.doctor_tasks import run_file_tests
+from taskd.cli.commands.node import current_nodes
+from taskd.cli.output import plural, print_json, sanitize, state_text, wrap_for_terminal
 from taskd.cli.problems import problem_texts
-from taskd.cli.session import Session, daemon_beside, pass_session
+from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import TaskdError
@@ -57,36 +57,36 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
         raise click.UsageError(
             "--config and --state-dir are for a daemon on this machine, but --access specifies another machine"
         )
-    cluster, why_no_answer = _read_cluster(session)
+    cluster, daemon_error = _read_cluster(session)
     findings: list[Finding] = []
     # A laptop that uses a remote daemon need not be a node.
     if not is_remote and sys.platform == "linux":
         known_state_dir = state_dir or (cluster.state_dir if cluster else "")
         if config or state_dir:
-            own = Installation(paths.places(), os.environ)
-            findings += look_at_machine(config, known_state_dir, own, has_daemon=not why_no_answer)
+            installation = Installation(paths.base_directories(), os.environ)
+            findings += check_machine(config, known_state_dir, installation, has_daemon=not daemon_error)
         else:
-            is_system = None if why_no_answer else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
-            findings += look_at_installation(known_state_dir, is_system=is_system)
-    findings += [Finding(FAIL, "daemon", why_no_answer)] if cluster is None else _check_cluster(session, cluster)
+            is_system = None if daemon_error else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
+            findings += check_installation(known_state_dir, is_system=is_system)
+    findings += [Finding(FAIL, "daemon", daemon_error)] if cluster is None else _check_cluster(session, cluster)
     if as_json:
         print_json([finding._asdict() for finding in findings])
     else:
-        _print(findings)
+        _print_findings(findings)
     return 1 if any(finding.level == FAIL for finding in findings) else 0
 
 
-def _print(findings: list[Finding]) -> None:
+def _print_findings(findings: list[Finding]) -> None:
     """Print all notes, warnings, failures and GPU findings, and a count of the other checks that passed."""
-    shown = [finding for finding in findings if finding.level != OK or finding.what == doctor_gpus.WHAT]
-    width = max((len(finding.what) for finding in shown), default=0)
+    shown = [finding for finding in findings if finding.level != OK or finding.subject == doctor_gpus.SUBJECT]
+    width = max((len(finding.subject) for finding in shown), default=0)
     for finding in shown:
         padding = " " * (LEVEL_CHARS - len(finding.level))
-        columns = f"{state_text(finding.level)}{padding}  {finding.what:<{width}}  "
+        columns = f"{state_text(finding.level)}{padding}  {finding.subject:<{width}}  "
         indent = " " * len(click.unstyle(columns))
-        click.echo(columns + wrapped(finding.text, indent))
+        click.echo(columns + wrap_for_terminal(finding.text, indent))
         if finding.advice:
-            click.echo(indent + click.style(wrapped(finding.advice, indent), dim=True))
+            click.echo(indent + click.style(wrap_for_terminal(finding.advice, indent), dim=True))
     passed = len(findings) - len(shown)
     click.echo(f"{plural(passed, 'other check')} passed" if shown else f"all {passed} checks passed")
 
@@ -120,19 +120,19 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
         return
     yield Finding(OK, "leader", f"{cluster.leader_name} leads cluster {cluster.cluster}")
     try:
-        nodes = present(session.read(endpoints.nodes(), Nodes).nodes)
+        nodes = current_nodes(session.read(endpoints.nodes(), Nodes).nodes)
     except ApiError as error:
         yield Finding(FAIL, "nodes", f"the leader is not responding: {error.message}", "see the logs of both daemons")
         return
     yield from _check_workers(nodes)
-    yield from run_tasks(session, nodes)
-    yield from doctor_gpus.run_gpu_tasks(session, nodes)
+    yield from run_file_tests(session, nodes)
+    yield from doctor_gpus.run_gpu_tests(session, nodes)
     yield from _check_task_users(nodes)
     yield _check_keys(nodes)
     if len(cluster.read) > 1:
-        on_leader, here = cluster.read[:2]
+        on_leader, local = cluster.read[:2]
         text = (
-            f"[api] read is {on_leader!r} on the leader, {here!r} here: what users see depends on which node responds"
+            f"[api] read is {on_leader!r} on the leader, {local!r} here: what users see depends on which node responds"
         )
         yield Finding(WARN, "privacy", text, "set the same value on each scheduler, and restart taskd there")
 
@@ -140,7 +140,7 @@ def _check_cluster(session: Session, cluster: ClusterView) -> Iterator[Finding]:
 def _check_local_worker(cluster: ClusterView, path: str) -> Iterator[Finding]:
     """Check the supervisor of this machine's worker, whether that is the daemon at `path` or a separate one."""
     worker: ClusterView | None = cluster
-    if "worker" not in cluster.roles and (other := daemon_beside(path, "worker")):
+    if "worker" not in cluster.roles and (other := sibling_daemon_session(path, "worker")):
         with other:
             worker, _ = _read_cluster(other)
     if worker is not None and worker.supervisor is not None:
@@ -151,8 +151,8 @@ def _check_supervisor(worker: ClusterView, supervisor: SupervisorView) -> Iterat
     """Check the supervisor's version, and whether it isolates users and enforces resource limits."""
     if supervisor.version not in ("", worker.version):
         text = f"version {supervisor.version} is still running tasks. It will be replaced when they finish"
-        drain = f"to keep new ones from starting: taskd node drain {worker.name}"
-        yield Finding(NOTE, "supervisor", text, f"{drain}. Afterwards: taskd node resume {worker.name}")
+        drain_advice = f"to keep new ones from starting: taskd node drain {worker.name}"
+        yield Finding(NOTE, "supervisor", text, f"{drain_advice}. Afterwards: taskd node resume {worker.name}")
     if user := supervisor.shared_user:
         text = f"the tasks of all users share the system user {user}, so they can spy on and kill each other"
         advice = (
@@ -175,10 +175,10 @@ def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
     """
     workers = [node for node in nodes if "worker" in node.roles]
     up = [node for node in workers if node.state == "up"]
-    unavailable = [f"{node.name} is {clean(node.unavailable_reason)}" for node in up if node.unavailable_reason]
-    is_any_open = len(unavailable) < len(up)
+    unavailable = [f"{node.name} is {sanitize(node.unavailable_reason)}" for node in up if node.unavailable_reason]
+    is_any_available = len(unavailable) < len(up)
     unavailable += [f"{node.name} is {node.state}" for node in workers if node.state != "up"]
-    if is_any_open:
+    if is_any_available:
         yield Finding(NOTE if unavailable else OK, "workers", "; ".join([f"{len(up)} up", *unavailable]))
     elif up:
         is_paused = any(node.unavailable_code == "pause" for node in up)
@@ -188,12 +188,12 @@ def _check_workers(nodes: list[NodeView]) -> Iterator[Finding]:
 
 def _check_task_users(nodes: list[NodeView]) -> Iterator[Finding]:
     """Report the workers that run only certain tasks, because they have no separate system user for tasks."""
-    names: dict[str, list[str]] = {}
+    workers_by_restriction: dict[str, list[str]] = {}
     for node in nodes:
         allowed = " and ".join(text for label, text in _ALLOWED_TASKS_BY_LABEL.items() if label in node.labels)
         if allowed:
-            names.setdefault(allowed, []).append(node.name)
-    for allowed, workers in names.items():
+            workers_by_restriction.setdefault(allowed, []).append(node.name)
+    for allowed, workers in workers_by_restriction.items():
         advice = "to change that, set [worker] task_user there: docs/how-to/configuration.md, Which user tasks run as"
         yield Finding(NOTE, "task user", f"{', '.join(workers)}: only {allowed} run there", advice)
 

@@ -6,14 +6,14 @@ import msgspec
 from msgspec import Struct
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
-from taskd.cli.commands.doctor_trial import TaskVerdict, listed_workers, open_workers, run_trial
-from taskd.cli.output import clean
+from taskd.cli.commands.doctor_smoke_test import TaskVerdict, available_workers, format_worker_names, run_smoke_test
+from taskd.cli.output import sanitize
 from taskd.cli.session import Session
-from taskd.client.answers import Result
 from taskd.client.request import Json
+from taskd.client.responses import Result
 from taskd.schema.cluster import NodeView
 
-WHAT = "GPU"
+SUBJECT = "GPU"
 
 # The first steps of every CUDA program (NVIDIA's CUDA Driver API). They need no toolkit, and run on Python 3.6. The
 # result is a _CudaResult.
@@ -59,38 +59,40 @@ class _CudaResult(Struct, frozen=True):
     version: str = ""  # the newest CUDA version that the driver supports
 
 
-def run_gpu_tasks(session: Session, nodes: list[NodeView]) -> list[Finding]:
+def run_gpu_tests(session: Session, nodes: list[NodeView]) -> list[Finding]:
     """Run a one-GPU test task as the caller on each available worker that has GPUs."""
-    return run_trial(session, [worker for worker in open_workers(nodes) if worker.capacity.get("gpus")], _CudaCheck())
+    return run_smoke_test(
+        session, [worker for worker in available_workers(nodes) if worker.capacity.get("gpus")], _CudaCheck()
+    )
 
 
 class _CudaCheck:
     """The SmokeTest for GPUs: its task initializes the CUDA driver and returns the GPU model or an error."""
 
-    what = WHAT
+    subject = SUBJECT
 
-    def tasks(self, workers: list[NodeView]) -> list[Json]:
+    def build_tasks(self, workers: list[NodeView]) -> list[Json]:
         """Return one task per worker that runs `_PROGRAM` on one GPU, or on the fraction that the worker offers."""
         argv = ["sh", "-c", _SCRIPT, "sh", _PROGRAM]
         return [{"argv": argv, "gpus": min(1, worker.capacity["gpus"])} for worker in workers]
 
-    def judge(self, result: Result, worker: NodeView) -> TaskVerdict:
+    def evaluate(self, result: Result, worker: NodeView) -> TaskVerdict:
         """Pass a worker on which CUDA started. A worker without python3 or an NVIDIA GPU counts as not tested."""
         if result.result is None:
             return TaskVerdict(NOTE, "the test needs python3 on the worker")
         try:
-            seen = msgspec.convert(result.result, _CudaResult)
+            cuda = msgspec.convert(result.result, _CudaResult)
         except msgspec.ValidationError as error:
             return TaskVerdict(FAIL, f"its result cannot be read: {error}")
         is_listed_by_nvidia = worker.usage is not None and bool(worker.usage.gpus)
-        if not seen.is_nvidia and not is_listed_by_nvidia:
+        if not cuda.is_nvidia and not is_listed_by_nvidia:
             return TaskVerdict(NOTE, "the test needs NVIDIA's CUDA driver, which the worker does not have")
-        if seen.error:
-            return TaskVerdict(FAIL, f"CUDA does not start on GPU {seen.gpu}: {seen.error}")
-        return TaskVerdict(OK, f"a task started CUDA {seen.version} on GPU {seen.gpu} ({seen.model})")
+        if cuda.error:
+            return TaskVerdict(FAIL, f"CUDA does not start on GPU {cuda.gpu}: {cuda.error}")
+        return TaskVerdict(OK, f"a task started CUDA {cuda.version} on GPU {cuda.gpu} ({cuda.model})")
 
     def success_text(self, names: list[str], reason: str) -> str:
-        return clean(f"{listed_workers(names)}: {reason}")
+        return sanitize(f"{format_worker_names(names)}: {reason}")
 
     def advice(self, name: str) -> str:
         return (

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 # Warn when free space is below this multiple of the threshold at which a scheduler stops accepting tasks.
 DISK_WARN_FACTOR = 4
-SYNCS = 9  # The result is the median of this many writes.
+SYNC_SAMPLES = 9  # The result is the median of this many writes.
 SYNC_WARN_S = 0.05  # Warn if an fsync is slower than this, because each submission waits for one.
 SYNC_FAIL_S = 1.0
-PORT_WAIT_S = 1.0
+PORT_TIMEOUT_S = 1.0
 # How long to listen for mDNS responses. If a local daemon uses mDNS too, the first response takes 1.2 s.
-LISTEN_S = 2.5
+MDNS_LISTEN_S = 2.5
 
 SUDO_ADVICE = "run: sudo taskd doctor"
 
@@ -43,7 +43,7 @@ class Finding(NamedTuple):
     """The result of one check: its severity, subject, description and suggested fix."""
 
     level: str
-    what: str
+    subject: str
     text: str
     advice: str = ""
 
@@ -51,13 +51,13 @@ class Finding(NamedTuple):
 class Installation(NamedTuple):
     """The default directories and environment of the daemon being checked."""
 
-    places: paths.Places
+    directories: paths.BaseDirectories
     environ: Mapping[str, str]
     key_file: str = ""  # the default key file, used if the settings are invalid
     needs_sudo: bool = False  # This user cannot read the key, the secrets or the state.
 
 
-def look_at_machine(
+def check_machine(
     file: str | None, state_dir: str, installation: Installation, *, has_daemon: bool
 ) -> Iterator[Finding]:
     """Run all checks for this machine.
@@ -67,19 +67,26 @@ def look_at_machine(
     """
     settings, finding = _load_settings(file, state_dir, installation)
     yield finding
-    checks = [_state, _disk, _interfaces, _discovery]
+    checks = [_check_state_dir, _check_disk_space, _check_interfaces, _check_discovery]
     if installation.needs_sudo:
         text = "only root can check the key, the secrets and the state of the system service"
         yield Finding(NOTE if has_daemon else WARN, "service", text, SUDO_ADVICE)
     else:
-        yield _key(settings, has_daemon=has_daemon, are_settings_read=finding.level == OK)
-        checks = [_state, _secrets, _disk, _sync, _interfaces, _discovery]
+        yield _check_key(settings, has_daemon=has_daemon, are_settings_loaded=finding.level == OK)
+        checks = [
+            _check_state_dir,
+            _check_secrets,
+            _check_disk_space,
+            _check_fsync,
+            _check_interfaces,
+            _check_discovery,
+        ]
     for check in checks:
         yield check(settings)
     if settings.worker.task_user == "@submitter":
-        yield from shared_memory()
+        yield from check_shared_memory()
     if not has_daemon:  # Otherwise taskd itself uses the port, and would log the probe as a rejected peer.
-        yield _port(settings)
+        yield _check_port(settings)
 
 
 def _load_settings(file: str | None, state_dir: str, installation: Installation) -> tuple[Config, Finding]:
@@ -91,8 +98,8 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
 
     from taskd.config import settings as config
 
-    places = installation.places
-    path = file or f"{places.config}/{paths.CONFIG_NAME}"
+    directories = installation.directories
+    path = file or f"{directories.config}/{paths.CONFIG_NAME}"
     settings = config.Config(config.NodeSection(key_file=installation.key_file))
     finding = Finding(OK, "settings", f"no errors in {path}" if os.path.exists(path) else "no errors")
     try:
@@ -101,20 +108,20 @@ def _load_settings(file: str | None, state_dir: str, installation: Installation)
         else:
             settings = config.load(path if os.path.exists(path) else file, installation.environ)
     except TaskdError as error:
-        check = "sudo taskd config check" if installation.needs_sudo else "taskd config check"
+        check_command = "sudo taskd config check" if installation.needs_sudo else "taskd config check"
         if file:
-            check += f" --config {shlex.quote(file)}"
-        finding = Finding(FAIL, "settings", error.message, f"fix the file or the variable, then: {check}")
+            check_command += f" --config {shlex.quote(file)}"
+        finding = Finding(FAIL, "settings", error.message, f"fix the file or the variable, then: {check_command}")
     node = replace(
         settings.node,
-        state_dir=os.path.abspath(state_dir or settings.node.state_dir or places.state),
-        key_file=settings.node.key_file or f"{places.config}/{paths.KEY_NAME}",
+        state_dir=os.path.abspath(state_dir or settings.node.state_dir or directories.state),
+        key_file=settings.node.key_file or f"{directories.config}/{paths.KEY_NAME}",
     )
-    worker = replace(settings.worker, secrets_dir=settings.worker.secrets_dir or f"{places.config}/secrets")
+    worker = replace(settings.worker, secrets_dir=settings.worker.secrets_dir or f"{directories.config}/secrets")
     return replace(settings, node=node, worker=worker), finding
 
 
-def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Finding:
+def _check_key(settings: Config, *, has_daemon: bool, are_settings_loaded: bool) -> Finding:
     """Check that the cluster key exists and can be loaded."""
     from taskd.config.settings import key_path
     from taskd.transport.keyring import load_keys
@@ -126,7 +133,7 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
         return Finding(FAIL, "key", error.message, "repair the file, or import the key again: taskd key import --force")
     if keys is None and has_daemon:
         return Finding(OK, "key", "the daemon uses a key from another location")
-    if keys is None and not are_settings_read:
+    if keys is None and not are_settings_loaded:
         return Finding(NOTE, "key", "not checked until the settings are valid, because they may specify the key file")
     if keys is None:
         advice = "a scheduler creates the key on first start; a worker needs: taskd key import"
@@ -134,15 +141,18 @@ def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Find
     return Finding(OK, "key", f"{keys.role} key of cluster {keys.current.fingerprint} in {path}")
 
 
-def shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
+def check_shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
     """Warn if systemd-logind deletes the shared memory of a user's tasks when that user logs out.
 
     This is logind's RemoveIPC setting, which is on by default. Tests override `root`.
     """
     if not (root / "run/systemd/users").exists():
         return  # systemd-logind is not running.
-    places = (root / place / "systemd/logind.conf.d" for place in ("usr/lib", "run", "etc"))
-    drop_ins = sorted((part for place in places for part in place.glob("*.conf")), key=lambda part: part.name)
+    drop_in_dirs = (root / directory / "systemd/logind.conf.d" for directory in ("usr/lib", "run", "etc"))
+    drop_ins = sorted(
+        (drop_in for directory in drop_in_dirs for drop_in in directory.glob("*.conf")),
+        key=lambda drop_in: drop_in.name,
+    )
     files = [file for file in (root / "etc/systemd/logind.conf", *drop_ins) if file.exists()]
     values = re.findall(r"^\s*RemoveIPC\s*=\s*(\w+)", "\n".join(file.read_text() for file in files), re.MULTILINE)
     if not values or values[-1].lower() in ("yes", "true", "on", "1"):
@@ -157,16 +167,16 @@ def _state_dir(settings: Config) -> Path:
 
 def _nearest_existing(path: Path) -> Path:
     """Return `path`, or its nearest ancestor that exists and is accessible to this user."""
-    return next(there for there in (path, *path.parents) if os.path.exists(there))
+    return next(candidate for candidate in (path, *path.parents) if os.path.exists(candidate))
 
 
-def _state(settings: Config) -> Finding:
+def _check_state_dir(settings: Config) -> Finding:
     """Check the state directory, and report the first problem.
 
     It should have a supported format, be writable only by its owner, be on a local disk, and belong to this cluster.
     """
-    from taskd.store.cluster_name import StateOfOtherCluster, refuse_other_cluster
-    from taskd.store.obsolete_state import refuse_obsolete_state
+    from taskd.store.cluster_name import ClusterMismatchError, check_cluster_name
+    from taskd.store.obsolete_state import check_state_format
 
     directory = _state_dir(settings)
     if not os.path.exists(directory):
@@ -174,7 +184,7 @@ def _state(settings: Config) -> Finding:
             return Finding(WARN, "state", f"{directory} is not accessible to this user", SUDO_ADVICE)
         return Finding(OK, "state", f"{directory} will be created on first start")
     try:
-        refuse_obsolete_state(directory)
+        check_state_format(directory)
     except TaskdError as error:
         return Finding(FAIL, "state", error.problem, error.advice)
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
@@ -192,8 +202,8 @@ def _state(settings: Config) -> Finding:
         advice = "choose a directory on a disk: [node] state_dir, or --state-dir"
         return Finding(WARN, "state", f"{directory} is in memory (tmpfs): a reboot deletes it", advice)
     try:
-        refuse_other_cluster(directory, settings.node.cluster)
-    except StateOfOtherCluster as error:  # Only a note, because the daemon may get its name from --cluster.
+        check_cluster_name(directory, settings.node.cluster)
+    except ClusterMismatchError as error:  # Only a note, because the daemon may get its name from --cluster.
         return Finding(
             NOTE,
             "state",
@@ -203,7 +213,7 @@ def _state(settings: Config) -> Finding:
     return Finding(OK, "state", f"{directory} is private")
 
 
-def _secrets(settings: Config) -> Finding:
+def _check_secrets(settings: Config) -> Finding:
     """Check that only the worker's user can read its secrets. Otherwise tasks do not receive them."""
     directory = Path(settings.worker.secrets_dir)
     try:
@@ -225,21 +235,21 @@ def _secrets(settings: Config) -> Finding:
     return Finding(OK, "secrets", f"{directory} is private")
 
 
-def _sync(settings: Config) -> Finding:
+def _check_fsync(settings: Config) -> Finding:
     """Measure the fsync latency of the state directory."""
     directory = _nearest_existing(_state_dir(settings))
-    took_s = []
+    durations_s = []
     try:
         with tempfile.NamedTemporaryFile(dir=directory, prefix=".taskd-doctor-") as file:
-            for _ in range(SYNCS):
+            for _ in range(SYNC_SAMPLES):
                 file.write(bytes(4096))
                 file.flush()
                 started_at = time.perf_counter()
                 os.fdatasync(file.fileno())
-                took_s.append(time.perf_counter() - started_at)
+                durations_s.append(time.perf_counter() - started_at)
     except OSError as error:
         return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", SUDO_ADVICE)
-    median_s = statistics.median(took_s)
+    median_s = statistics.median(durations_s)
     text = f"{median_s * 1000:.1f}ms to fsync a page in {directory}"
     if median_s >= SYNC_WARN_S:
         advice = "every submission waits for this: use a local disk that is not busy"
@@ -247,52 +257,54 @@ def _sync(settings: Config) -> Finding:
     return Finding(OK, "sync", text)
 
 
-def _disk(settings: Config) -> Finding:
+def _check_disk_space(settings: Config) -> Finding:
     """Check the state directory's free space against the threshold below which a scheduler rejects tasks."""
     directory = _state_dir(settings)
     disk = os.statvfs(_nearest_existing(directory))
     free_bytes = disk.f_bavail * disk.f_frsize
-    least_bytes = settings.scheduler.free_disk_min_bytes
+    free_bytes_min = settings.scheduler.free_disk_min_bytes
     text = f"{size_text(free_bytes)} free for {directory}"
-    if free_bytes < least_bytes:
+    if free_bytes < free_bytes_min:
         return Finding(
-            FAIL, "disk", text, f"free some space: below {size_text(least_bytes)}, a scheduler accepts no tasks"
+            FAIL, "disk", text, f"free some space: below {size_text(free_bytes_min)}, a scheduler accepts no tasks"
         )
-    if free_bytes < least_bytes * DISK_WARN_FACTOR:
-        return Finding(WARN, "disk", text, f"a scheduler stops accepting tasks below {size_text(least_bytes)}")
+    if free_bytes < free_bytes_min * DISK_WARN_FACTOR:
+        return Finding(WARN, "disk", text, f"a scheduler stops accepting tasks below {size_text(free_bytes_min)}")
     return Finding(OK, "disk", text)
 
 
-def _interfaces(settings: Config) -> Finding:
+def _check_interfaces(settings: Config) -> Finding:
     """Check that the configured network interfaces have an address that other machines can reach."""
     from ipaddress import ip_address
 
     from taskd.discovery import lan_addresses
 
     addresses = lan_addresses(settings.network.interfaces)
-    shown = ", ".join(addresses)
+    address_list = ", ".join(addresses)
     if not addresses:
-        wanted = ", ".join(settings.network.interfaces) or "none"
-        return Finding(FAIL, "interfaces", f"no usable interface (configured: {wanted})", "see [network] interfaces")
+        configured = ", ".join(settings.network.interfaces) or "none"
+        return Finding(
+            FAIL, "interfaces", f"no usable interface (configured: {configured})", "see [network] interfaces"
+        )
     if all(ip_address(address.partition("%")[0]).is_loopback for address in addresses):
         return Finding(
             WARN,
             "interfaces",
-            f"only this machine: {shown}",
+            f"only this machine: {address_list}",
             "on other machines, specify a scheduler: --join HOST:PORT",
         )
-    return Finding(OK, "interfaces", shown)
+    return Finding(OK, "interfaces", address_list)
 
 
-def _discovery(settings: Config) -> Finding:
+def _check_discovery(settings: Config) -> Finding:
     """Check that mDNS finds schedulers on the LAN. A scheduler on this machine must be among them."""
     if not settings.network.mdns:
         return Finding(OK, "discovery", "mDNS is off; schedulers are found by [network] join only")
-    from taskd.discovery import hears_schedulers, lan_addresses
+    from taskd.discovery import detect_schedulers, lan_addresses
 
     addresses = lan_addresses(settings.network.interfaces)
     try:
-        heard = bool(addresses) and hears_schedulers(addresses, LISTEN_S)
+        is_found = bool(addresses) and detect_schedulers(addresses, MDNS_LISTEN_S)
     except OSError as error:
         return Finding(
             WARN,
@@ -300,33 +312,35 @@ def _discovery(settings: Config) -> Finding:
             f"mDNS cannot be used: {error}",
             "see which program uses UDP port 5353: ss -lunp; or set [network] join",
         )
-    if not heard:
+    if not is_found:
         advice = "if one is running, allow UDP 5353 through the firewalls, or specify it: --join HOST:PORT"
         return Finding(WARN, "discovery", "no scheduler was found by mDNS", advice)
     return Finding(OK, "discovery", "schedulers were found by mDNS")
 
 
-def _port(settings: Config) -> Finding:
+def _check_port(settings: Config) -> Finding:
     """Check that the scheduler's listen port is free, or is used by taskd itself."""
     import socket
 
     from taskd.config.settings import PORT_DEFAULT
 
     # The first configured address, or else the default port.
-    host, _, number = (*settings.network.listen, f":{PORT_DEFAULT}")[0].rpartition(":")
+    host, _, port_text = (*settings.network.listen, f":{PORT_DEFAULT}")[0].rpartition(":")
     host = host.strip("[]")
-    port = int(number)
+    port = int(port_text)
     if port == 0:
         return Finding(OK, "port", "any free port")
-    where = "127.0.0.1" if host in ("", "0.0.0.0", "::") else host  # noqa: S104  # compared, not bound
+    probe_host = "127.0.0.1" if host in ("", "0.0.0.0", "::") else host  # noqa: S104  # compared, not bound
     greeting = b""
     try:
-        with socket.create_connection((where, port), timeout=PORT_WAIT_S) as connection, suppress(TimeoutError):
+        with socket.create_connection((probe_host, port), timeout=PORT_TIMEOUT_S) as connection, suppress(TimeoutError):
             greeting = connection.recv(64)  # Many programs wait for the client to send first.
     except (ConnectionRefusedError, TimeoutError):
         return Finding(OK, "port", f"TCP {port} is free for a scheduler")
     except OSError as error:
-        return Finding(WARN, "port", f"TCP {where}:{port} cannot be reached: {error.strerror or error}", "see listen")
+        return Finding(
+            WARN, "port", f"TCP {probe_host}:{port} cannot be reached: {error.strerror or error}", "see listen"
+        )
     if greeting.startswith(b"taskd"):
         return Finding(OK, "port", f"a scheduler listens on TCP {port}")
     advice = f"find it: ss -ltnp 'sport = :{port}'; or give taskd another port: [network] listen"

@@ -7,13 +7,13 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, check_machine
 from taskd.errors import ConfigError
 from taskd.util.system import paths
-from taskd.util.system.subprograms import own_command
+from taskd.util.system.subprograms import taskd_command
 
 
-def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:
+def check_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:
     """Detect and check the installation on this machine, for when the user did not specify one.
 
     Args:
@@ -26,7 +26,7 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
     has_daemon = is_system is not None
     if is_system is not False and (system := installed.system_service(root)):
         service = Installation(system, {}, key_file=str(root / unit_files.KEY), needs_sudo=os.geteuid() != 0)
-        yield from look_at_machine(None, state_dir, service, has_daemon=has_daemon)
+        yield from check_machine(None, state_dir, service, has_daemon=has_daemon)
         program = installed.system_program(root)
         yield from _check_imports(program)
         if root == Path("/"):
@@ -35,11 +35,13 @@ def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path =
         text = f"this machine has a user service for {user}, not the system service"
         yield Finding(WARN, "service", text, "run it without sudo: taskd doctor")
     else:
-        own = installed.user_service(paths.places())
-        installation = Installation(own or paths.places(), os.environ)
-        yield from look_at_machine(None, state_dir, installation, has_daemon=has_daemon)
-        if own is not None:
-            yield _check_shell_command(installed.user_program(own), installed.user_roles(own), is_system=False)
+        user_service = installed.user_service(paths.base_directories())
+        installation = Installation(user_service or paths.base_directories(), os.environ)
+        yield from check_machine(None, state_dir, installation, has_daemon=has_daemon)
+        if user_service is not None:
+            yield _check_shell_command(
+                installed.user_program(user_service), installed.user_roles(user_service), is_system=False
+            )
 
 
 def _check_imports(program: list[str]) -> Iterator[Finding]:
@@ -55,12 +57,12 @@ def _check_imports(program: list[str]) -> Iterator[Finding]:
 
 def _check_shell_command(program: list[str], roles: list[str], *, is_system: bool) -> Finding:
     """Check that `taskd` in a fresh login shell starts the same taskd as the service, which runs `program`."""
-    from taskd.install.command_check import fault_of_command, installed_command, repair_of_system_command, version_of
+    from taskd.install.command_check import diagnose_command, installed_command, read_version, system_command_advice
 
     sudo = "sudo " if is_system else ""
     install = f"install --role {','.join(roles)} --now"
-    if not program or not version_of(program):
-        advice = f"{sudo}{shlex.join(own_command())} {install}"
+    if not program or not read_version(program):
+        advice = f"{sudo}{shlex.join(taskd_command())} {install}"
         return Finding(FAIL, "command", "the service's executable is missing or does not start", advice)
     repair = f"{sudo}{shlex.join(program)} {install}"
     command = installed_command(is_system=is_system)
@@ -68,12 +70,12 @@ def _check_shell_command(program: list[str], roles: list[str], *, is_system: boo
         if is_system:
             return Finding(FAIL, "command", "other users cannot run the command `taskd`", repair)
         return Finding(NOTE, "command", f"there is no ~/.local/bin/taskd. The service runs {shlex.join(program)}")
-    fault = fault_of_command(command, program)
-    if not fault:
+    problem = diagnose_command(command, program)
+    if not problem:
         return Finding(OK, "command", command)
     if is_system:
-        return Finding(FAIL, "command", fault, repair_of_system_command(command, program, roles))
-    return Finding(FAIL, "command", fault, "in your clone of taskd: uv tool install --force . && taskd node upgrade")
+        return Finding(FAIL, "command", problem, system_command_advice(command, program, roles))
+    return Finding(FAIL, "command", problem, "in your clone of taskd: uv tool install --force . && taskd node upgrade")
 
 
 def _sudo_user_with_service() -> str:
@@ -88,4 +90,4 @@ def _sudo_user_with_service() -> str:
         user = pwd.getpwnam(os.environ.get("SUDO_USER", ""))
     except KeyError:
         return ""
-    return user.pw_name if installed.user_service(takeover.places_of(user)) else ""
+    return user.pw_name if installed.user_service(takeover.default_directories(user)) else ""

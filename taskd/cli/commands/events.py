@@ -10,9 +10,9 @@ from math import inf
 
 import click
 
-from taskd.cli.output import clean, json_text, short, state_text, warn
-from taskd.cli.selection import listed_references
-from taskd.cli.session import Session, as_answer, pass_session
+from taskd.cli.output import json_text, sanitize, short, state_text, warn
+from taskd.cli.selection import parse_reference_list
+from taskd.cli.session import Session, parse_response, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ConnectionLost
 from taskd.client.request import Deadline, HttpRequest, LineSplitter
@@ -20,13 +20,13 @@ from taskd.errors import TaskdError
 from taskd.schema.cluster import ClusterView, EventView, Nodes
 
 SUBJECT_CHARS = len("durability")
-WORD_CHARS = len("replicated")  # the length of the longest state
+STATE_CHARS = len("replicated")  # the length of the longest state
 # The timeout for looking up a node's name. An event without the name is better than a late event.
 NAMES_TIMEOUT_S = 2.0
 # The delay before reconnecting. A stopping daemon closes its streams before it removes its socket.
-REOPEN_S = 0.2
+RECONNECT_DELAY_S = 0.2
 # {} is the node. Other events use the detail text from the daemon.
-SENTENCES = {
+MESSAGE_TEMPLATES = {
     "leader.changed": "{} is now the leader",
     "standby.in_sync": "{} has a complete replica",
     "standby.behind": "{} is lagging: its replica does not count for now",
@@ -65,50 +65,50 @@ def events(
     """Print events: tasks starting and finishing, nodes joining and leaving, leader changes and replication changes."""
     names: dict[int, str] = {}
     ids: list[str] = []
-    for text in (text for given in task for text in listed_references(given)):
+    for text in (text for argument in task for text in parse_reference_list(argument)):
         # In a URL query, a comma would be read as a separator between tasks.
-        ids += session.whole_ids([text]) if "," in text else [text]
-    with closing(_read(session, endpoints.events(kinds=kind, tasks=ids), follow)) as found:
-        for number, event in enumerate(found, 1):
+        ids += session.resolve_ids([text]) if "," in text else [text]
+    with closing(_stream_events(session, endpoints.events(kinds=kind, tasks=ids), follow)) as stream:
+        for seen_count, event in enumerate(stream, 1):
             if as_json:
                 click.echo(json_text(event))
             else:
-                _print(event, _node_text(session, event, names))
-            if number == count:
+                _print_event(event, _node_text(session, event, names))
+            if seen_count == count:
                 return
 
 
-def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[EventView]:
+def _stream_events(session: Session, request: HttpRequest, follow: bool) -> Generator[EventView]:
     """Yield events as they arrive. With `follow`, reconnect whenever the stream closes."""
     is_first = True
     while True:
         lines = LineSplitter()
         session.retry_for(inf if follow else 0.0)
         try:
-            with session.transport.open(call) as stream:
+            with session.transport.open(request) as stream:
                 session.retry_for(0.0)  # Other requests would delay the stream.
                 if not is_first:
                     warn(f"events continue here; some may be missing{_leader_text(session)}")
                 while data := stream.read():
                     for line in lines.feed(data):
                         if line.startswith(b"data:"):
-                            yield as_answer(json.loads(line.removeprefix(b"data:")), EventView)
+                            yield parse_response(json.loads(line.removeprefix(b"data:")), EventView)
         except ConnectionLost:
             if not follow:
                 raise
         if not follow:
             return
         is_first = False
-        time.sleep(REOPEN_S)
+        time.sleep(RECONNECT_DELAY_S)
 
 
 def _leader_text(session: Session) -> str:
     """Describe the current leader for the warning after a reconnect, since a leader change may have been missed."""
     try:
-        found = session.read(endpoints.cluster(), ClusterView)
+        cluster = session.read(endpoints.cluster(), ClusterView)
     except TaskdError:
         return ""
-    return "" if found.leader is None else f"; {clean(found.leader_name or '')} leads, term {found.term}"
+    return "" if cluster.leader is None else f"; {sanitize(cluster.leader_name or '')} leads, term {cluster.term}"
 
 
 def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str:
@@ -126,22 +126,23 @@ def _node_text(session: Session, event: EventView, names: dict[int, str]) -> str
         with suppress(TaskdError, TimeoutError):
             nodes = session.read(endpoints.nodes(), Nodes, Deadline(NAMES_TIMEOUT_S)).nodes
             names.update((node.node_id, node.name) for node in nodes)
-    return f"{clean(names[node_id])} (id {node_id})" if names[node_id] else f"node {node_id}"
+    return f"{sanitize(names[node_id])} (id {node_id})" if names[node_id] else f"node {node_id}"
 
 
-def _print(event: EventView, node: str) -> None:
+def _print_event(event: EventView, node: str) -> None:
     """Print an event as one line: its time, the two parts of its kind, and a description."""
     kind = event.kind
-    detail = clean(event.detail)
-    at = time.strftime("%H:%M:%S", time.localtime(event.at))
-    subject, _, word = kind.partition(".")
-    padding = " " * (WORD_CHARS - len(word))
-    if kind in SENTENCES:
-        text = SENTENCES[kind].format(node)
+    detail = sanitize(event.detail)
+    clock_time = time.strftime("%H:%M:%S", time.localtime(event.at))
+    subject, _, state = kind.partition(".")
+    padding = " " * (STATE_CHARS - len(state))
+    if kind in MESSAGE_TEMPLATES:
+        text = MESSAGE_TEMPLATES[kind].format(node)
         if detail and kind == "leader.changed":
             text += f", {detail}"
     else:
         short_id = short(event.id) if event.id else ""
         about = " on ".join(part for part in (short_id, node) if part)
         text = "  ".join(part for part in (about, detail) if part)
-    click.echo(f"{click.style(at, dim=True)}  {subject:<{SUBJECT_CHARS}}  {state_text(word)}{padding}  {text}".rstrip())
+    time_text = click.style(clock_time, dim=True)
+    click.echo(f"{time_text}  {subject:<{SUBJECT_CHARS}}  {state_text(state)}{padding}  {text}".rstrip())

@@ -9,14 +9,14 @@ from itertools import takewhile
 import click
 
 from taskd.cli.exit_codes import print_warnings
-from taskd.cli.files import report_fetched, report_left, show_bytes
-from taskd.cli.output import clean, print_json
-from taskd.cli.selection import complete_id, given_id
+from taskd.cli.files import report_fetched, report_leftover_files, show_transfer_progress
+from taskd.cli.output import print_json, sanitize
+from taskd.cli.selection import complete_id, require_id
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.arrays import may_name_several
+from taskd.client.arrays import may_select_several
 from taskd.errors import NotFound
-from taskd.util.formats.value_lists import CHOICE
+from taskd.util.formats.value_lists import SELECTOR
 
 
 @click.command(
@@ -44,7 +44,9 @@ specified their pattern, either now or when submitting on this machine. A file
 also goes there after a conflict, for example if several tasks return the
 same name. All files of a failed task go there, unless it has --resume.""",
 )
-@click.argument("task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=given_id)
+@click.argument(
+    "task_id", metavar="ID [NAME=VALUES]...", required=False, shell_complete=complete_id, callback=require_id
+)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's index, {NAME} its value."
@@ -67,40 +69,42 @@ def fetch(
     from taskd.client.files.fetched_files import unwind_on_signals
     from taskd.client.files.task_files import TaskFiles
 
-    task_id, patterns = _with_choices(session, task_id, patterns)
+    task_id, patterns = _split_selectors(session, task_id, patterns)
     unwind_on_signals()
-    returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force, attempt=attempt)
-    paths = [os.path.normpath(path) for path in returned.written]
+    fetched = TaskFiles(session.transport, show_transfer_progress).collect(
+        task_id, to, patterns, force=force, attempt=attempt
+    )
+    paths = [os.path.normpath(path) for path in fetched.written]
     if as_json:
         print_json({"files": paths})
     else:
         for path in paths:
-            click.echo(clean(path))
-    print_warnings(returned.warnings)
-    report_fetched(returned)
+            click.echo(sanitize(path))
+    print_warnings(fetched.warnings)
+    report_fetched(fetched)
     if not patterns:
-        report_left(session, returned.with_left_files)
-    if not (returned.written or returned.warnings or returned.sentences()):
+        report_leftover_files(session, fetched.with_leftover_files)
+    if not (fetched.written or fetched.warnings or fetched.messages()):
         raise NotFound(
             f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"
         )
-    return 0 if (returned.written or returned.removed) and not returned.problem else 1
+    return 0 if (fetched.written or fetched.removed) and not fetched.problem else 1
 
 
-def _with_choices(session: Session, task: str, words: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+def _split_selectors(session: Session, reference: str, arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
     """Append leading selectors such as lr=0.1 to `reference`, and return it with the remaining patterns.
 
     An argument such as epoch=3.ckpt is a pattern, unless the sweep has that parameter.
     """
-    starts_with_choice = bool(words and CHOICE.match(words[0]))
-    if not starts_with_choice or may_name_several(task):
-        return task, words
-    array = session.ask(endpoints.task(task))["array_spec"]
+    starts_with_selector = bool(arguments and SELECTOR.match(arguments[0]))
+    if not starts_with_selector or may_select_several(reference):
+        return reference, arguments
+    array = session.call(endpoints.task(reference))["array_spec"]
     names = array.get("names", "item").split(",") if array else ()
 
-    def is_choice(word: str) -> bool:
-        name, equals, _ = word.partition("=")
+    def is_selector(argument: str) -> bool:
+        name, equals, _ = argument.partition("=")
         return bool(equals) and name in names
 
-    choices = list(takewhile(is_choice, words))
-    return " ".join([task, *choices]), words[len(choices) :]
+    selectors = list(takewhile(is_selector, arguments))
+    return " ".join([reference, *selectors]), arguments[len(selectors) :]

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from taskd.cli.output import clean, plural, print_lines, warn
+from taskd.cli.output import plural, print_json_lines, sanitize, warn
 from taskd.cli.parameters import DURATION
 from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
@@ -65,11 +65,11 @@ def forward(
     if as_json and (sql is not None or not is_status):
         raise click.UsageError("--json requires --status")
     if sql is not None:
-        from taskd.integrations.forwarder.schema import schema
+        from taskd.integrations.forwarder.schema import outbox_sql
 
         if url:
             check_database_url(url, FORWARD_URL_EXAMPLE)
-        click.echo(schema(sql, urlsplit(url or "").username or ROLE), nl=False)
+        click.echo(outbox_sql(sql, urlsplit(url or "").username or ROLE), nl=False)
         return
     if url is None:
         raise click.UsageError("the database URL is missing. Example: taskd forward postgresql:///shop --status")
@@ -88,17 +88,19 @@ def forward(
     if is_status:
         _print_status(asyncio.run(forwarder.status(url)), as_json=as_json)
         return
-    taskd = AsyncTransport(socket, access=access, retry_timeout_s=RETRY_TIMEOUT_S)
-    asyncio.run(forwarder.Forwarder(url, taskd, types, max_age, replicated, lambda text: warn(clean(text))).run())
+    transport = AsyncTransport(socket, access=access, retry_timeout_s=RETRY_TIMEOUT_S)
+    asyncio.run(
+        forwarder.Forwarder(url, transport, types, max_age, replicated, lambda text: warn(sanitize(text))).run()
+    )
 
 
 def _print_status(rows: Sequence[Mapping[str, Any]], *, as_json: bool) -> None:
     """Print how many tasks are waiting in the database, and how many were rejected for each reason."""
     if as_json:
-        print_lines(map(dict, rows))
+        print_json_lines(map(dict, rows))
         return
     if not rows:
         click.echo("no tasks are waiting, and none were rejected")
     for row in rows:
-        what = "waiting" if row["refused"] is None else f"rejected: {clean(row['refused'])}"
-        click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")
+        state = "waiting" if row["refused"] is None else f"rejected: {sanitize(row['refused'])}"
+        click.echo(f"{plural(row['count'], 'task')} {state} (oldest: {row['oldest']})")

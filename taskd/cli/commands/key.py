@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from taskd.cli.deploy_console import fleet_at_terminal
+from taskd.cli.deploy_console import interactive_fleet
 from taskd.cli.output import note, print_json
 from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
@@ -18,24 +18,24 @@ from taskd.errors import ConfigError
 if TYPE_CHECKING:
     from taskd.transport.keyring import Keys
 
-_RELOAD = "make the daemons on this machine reload the key: taskd reload"
-_RESTART = "if taskd runs on this machine, restart it"  # A reload rejects another cluster's key.
+_RELOAD_ADVICE = "make the daemons on this machine reload the key: taskd reload"
+_RESTART_ADVICE = "if taskd runs on this machine, restart it"  # A reload rejects another cluster's key.
 
 
-def _key_path(given: str | None) -> Path:
+def _key_path(key_file: str | None) -> Path:
     """Return the key path: `key_file` if given, else from the settings or the default. Raises ConfigError."""
     from taskd.config import settings
 
-    return Path(given) if given else settings.key_path(settings.load())
+    return Path(key_file) if key_file else settings.key_path(settings.load())
 
 
-_role = click.Choice(["worker", "scheduler"])
-_key_file = click.option(
+_role_choice = click.Choice(["worker", "scheduler"])
+_key_file_option = click.option(
     "--key-file",
     "path",
     metavar="F",
     type=click.Path(dir_okay=False),
-    callback=lambda ctx, param, given: _key_path(given),
+    callback=lambda ctx, param, key_file: _key_path(key_file),
     help="The key file.",
 )
 
@@ -56,50 +56,54 @@ Example, to add a worker from the scheduler's machine:
   taskd key show --role worker | ssh other taskd key import""",
 )
 @click.option(
-    "--role", type=_role, default="worker", show_default=True, help="The role of the machines that will use the key."
+    "--role",
+    type=_role_choice,
+    default="worker",
+    show_default=True,
+    help="The role of the machines that will use the key.",
 )
-@_key_file
+@_key_file_option
 def show(role: str, path: Path) -> None:
     """Print the key that other machines need. Keep it secret."""
-    found = _load(path)
-    if role == "scheduler" and found.role == "worker":
+    keys = _require_keys(path)
+    if role == "scheduler" and keys.role == "worker":
         raise ConfigError(f"{path} contains a worker key; only machines with a scheduler have the scheduler key")
-    wanted = found.of_workers() if role == "worker" else found
-    click.echo(wanted.text)
-    note(f"cluster {found.current.fingerprint}; on the other machine: taskd key import")
+    role_keys = keys.for_workers() if role == "worker" else keys
+    click.echo(role_keys.text)
+    note(f"cluster {keys.current.fingerprint}; on the other machine: taskd key import")
 
 
 @key.command("create", epilog="\b\nExample, for a container secret:\n  taskd key create --key-file cluster.key")
-@_key_file
+@_key_file_option
 def create(path: Path) -> None:
     """Create the key of a new cluster in advance. Otherwise the first scheduler creates it."""
     from taskd.transport.tls import SchedulerKey
 
     if path.exists():
         raise ConfigError(f"{path} already exists. To replace the key of a cluster: taskd key rotate")
-    made = SchedulerKey.generate()
-    made.save(path)
-    note(f"the key of cluster {made.fingerprint} is in {path}")
+    new_key = SchedulerKey.generate()
+    new_key.save(path)
+    note(f"the key of cluster {new_key.fingerprint} is in {path}")
 
 
 @key.command("fingerprint")
-@_key_file
+@_key_file_option
 @click.option("--json", "as_json", is_flag=True, help="Print the fingerprints as JSON.")
 def fingerprint(path: Path, as_json: bool) -> None:
     """Show which key this machine has, without printing the key."""
     from taskd.util.formats.values import format_instant
 
-    found = _load(path)
+    keys = _require_keys(path)
     if as_json:
         previous = None
-        if found.previous is not None:
-            previous = {"fingerprint": found.previous.fingerprint, "accepted_until": found.until_utc}
-        print_json({"role": found.role, "fingerprint": found.current.fingerprint, "previous": previous})
+        if keys.previous is not None:
+            previous = {"fingerprint": keys.previous.fingerprint, "accepted_until": keys.until_utc}
+        print_json({"role": keys.role, "fingerprint": keys.current.fingerprint, "previous": previous})
         return
-    click.echo(f"{found.role} key of cluster {found.current.fingerprint}")
-    if found.previous is not None:
-        word = "expired since" if time.time() >= found.until_utc else "accepted until"
-        click.echo(f"previous key {found.previous.fingerprint}, {word} {format_instant(found.until_utc)}")
+    click.echo(f"{keys.role} key of cluster {keys.current.fingerprint}")
+    if keys.previous is not None:
+        validity = "expired since" if time.time() >= keys.until_utc else "accepted until"
+        click.echo(f"previous key {keys.previous.fingerprint}, {validity} {format_instant(keys.until_utc)}")
 
 
 @key.command(
@@ -109,8 +113,8 @@ Examples:
   taskd key import              # and paste it
   taskd key import < key.txt""",
 )
-@click.option("--role", type=_role, help="Store only the key for this role.")
-@_key_file
+@click.option("--role", type=_role_choice, help="Store only the key for this role.")
+@_key_file_option
 @click.option("--force", is_flag=True, help="Replace an existing key.")
 @click.argument("words", nargs=-1, metavar="")
 def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]) -> None:
@@ -129,20 +133,20 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
         text = click.prompt("Paste the key, and press Enter (it is not shown)", hide_input=True, err=True)
     else:
         text = sys.stdin.read(1 << 16)
-    found = parse_keys(text)
+    keys = parse_keys(text)
     if role == "worker":
-        found = found.of_workers()
-    if role == "scheduler" and found.role == "worker":
+        keys = keys.for_workers()
+    if role == "scheduler" and keys.role == "worker":
         raise ConfigError("this is a worker key; on a scheduler's machine run `taskd key show --role scheduler`")
     had_key = path.exists()
     if force:
-        found.save(path, force=True)
-    elif not store_key(path, found):
-        click.echo(f"{path} already has the key of cluster {found.current.fingerprint}")
+        keys.save(path, force=True)
+    elif not store_key(path, keys):
+        click.echo(f"{path} already has the key of cluster {keys.current.fingerprint}")
         return
-    click.echo(f"stored the {found.role} key of cluster {found.current.fingerprint} in {path}")
+    click.echo(f"stored the {keys.role} key of cluster {keys.current.fingerprint} in {path}")
     if had_key:
-        note(_RESTART if force else _RELOAD)
+        note(_RESTART_ADVICE if force else _RELOAD_ADVICE)
 
 
 @key.command(
@@ -180,7 +184,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
         if not is_only_here and "SUDO_USER" in os.environ:
             note("if you added machines with `taskd node add`, now run `taskd key rotate` without sudo")
         return
-    with fleet_at_terminal() as fleet:
+    with interactive_fleet() as fleet:
         from taskd.install.deploy.rotate import rotate_everywhere
 
         rotate_everywhere(fleet, grace)
@@ -195,41 +199,41 @@ def _rotate_file(path: Path, grace: float | None) -> None:
     from taskd.transport.tls import SchedulerKey
     from taskd.util.formats.values import format_instant
 
-    found = _load(path)
-    if found.role == "worker":
+    keys = _require_keys(path)
+    if keys.role == "worker":
         raise ConfigError(f"{path} contains a worker key: rotate the key on a scheduler's machine")
     now_utc = time.time()
-    if len(found.valid(now_utc)) > 1:
-        text = f"the last rotation ends at {format_instant(found.until_utc)}"
+    if len(keys.valid_keys(now_utc)) > 1:
+        text = f"the last rotation ends at {format_instant(keys.until_utc)}"
         raise ConfigError(f"{text}: end it first with `taskd key end-grace`, on every machine")
     grace_s = load().node.key_grace if grace is None else grace
-    new = found.followed_by(SchedulerKey.generate(), float(int(now_utc + grace_s)) if grace_s else None)
-    new.save(path, force=True)
-    click.echo(f"created the key of cluster {new.current.fingerprint} in {path}")
-    until = f"accepted until {format_instant(new.until_utc)}"
+    new_keys = keys.rotated_to(SchedulerKey.generate(), float(int(now_utc + grace_s)) if grace_s else None)
+    new_keys.save(path, force=True)
+    click.echo(f"created the key of cluster {new_keys.current.fingerprint} in {path}")
+    validity = f"accepted until {format_instant(new_keys.until_utc)}"
     if not grace_s:
-        until = "no longer accepted by nodes that have loaded the new one"
-    click.echo(f"the previous key {found.current.fingerprint} is {until}")
-    note(f"{_RELOAD}; then on each other machine: taskd key import")
+        validity = "no longer accepted by nodes that have loaded the new one"
+    click.echo(f"the previous key {keys.current.fingerprint} is {validity}")
+    note(f"{_RELOAD_ADVICE}; then on each other machine: taskd key import")
 
 
 @key.command("end-grace")
-@_key_file
+@_key_file_option
 def end_grace(path: Path) -> None:
     """Stop accepting the previous key now. If it may have been stolen, do this on every machine immediately."""
-    found = _load(path)
-    if found.previous is None:
+    keys = _require_keys(path)
+    if keys.previous is None:
         click.echo(f"{path} has no previous key")
         return
-    found.without_previous().save(path, force=True)
-    click.echo(f"the previous key {found.previous.fingerprint} was removed")
-    note(_RELOAD)
+    keys.without_previous().save(path, force=True)
+    click.echo(f"the previous key {keys.previous.fingerprint} was removed")
+    note(_RELOAD_ADVICE)
 
 
-def _load(path: Path) -> Keys:
+def _require_keys(path: Path) -> Keys:
     from taskd.transport.keyring import load_keys
 
-    found = load_keys(path)
-    if found is None:
+    keys = load_keys(path)
+    if keys is None:
         raise ConfigError(f"there is no key in {path} yet: the first `taskd start --role scheduler` creates one")
-    return found
+    return keys

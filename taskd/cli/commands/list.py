@@ -12,9 +12,19 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from taskd.cli.output import clean, duration_text, name_of, note, print_lines, print_table, short, state_text, warn
+from taskd.cli.output import (
+    duration_text,
+    note,
+    print_json_lines,
+    print_table,
+    sanitize,
+    short,
+    short_reference,
+    state_text,
+    warn,
+)
 from taskd.cli.progress import progress_text
-from taskd.cli.selection import ended_within_filter, filters
+from taskd.cli.selection import ended_within_filter, filter_options
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -23,10 +33,10 @@ from taskd.errors import TaskdError
 from taskd.schema.tasks import Explanation, TaskView
 from taskd.util.formats.limits import PAGE_TASKS_MAX
 
-COUNT = 30
+COUNT_DEFAULT = 30
 EXPLAINED_MAX = 10
-EXPLAIN_S = 1.0
-PROBE_NAMES = ("taskd doctor", "taskd node add")
+EXPLAIN_TIMEOUT_S = 1.0
+TEST_TASK_NAMES = ("taskd doctor", "taskd node add")
 REASON_CHARS_MAX = 80  # Longer reasons are truncated. `taskd show` prints them in full.
 
 
@@ -39,15 +49,15 @@ Examples:
   taskd list --state failed --type shop.mail --ended-within 15m
   taskd list --all --state failed --json | jq -r .id""",
 )
-@filters
+@filter_options
 @ended_within_filter
 @click.option(
     "-n",
     "--count",
     type=click.IntRange(min=1),
-    default=COUNT,
+    default=COUNT_DEFAULT,
     metavar="N",
-    help=f"Number of tasks to list. Default: {COUNT}.",
+    help=f"Number of tasks to list. Default: {COUNT_DEFAULT}.",
 )
 @click.option("-a", "--all", "is_all", is_flag=True, help="List all tasks.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
@@ -61,27 +71,27 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
         filters.setdefault("states", ["finished"])
     shown_max = None if is_all else count
     # Fetch one extra task to detect whether the list is complete.
-    found = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
+    matches = session.tasks(filters, PAGE_TASKS_MAX if is_all else count + 1)
     if as_json:
-        print_lines(islice(found, shown_max))
-        if next(found, None) is not None:
+        print_json_lines(islice(matches, shown_max))
+        if next(matches, None) is not None:
             warn(f"these are the newest {shown_max}; add --all for all tasks")
         return
 
-    listed = (task for task in found if _is_listed(task, filters))
+    listed = (task for task in matches if _is_listed(task, filters))
     tasks = list(islice(listed, None if is_all else count + 1))
     is_complete = is_all or len(tasks) <= count
-    never_queued_text = _never_queued_text(session, filters, tasks, is_all=is_complete)
-    if not (tasks or never_queued_text):
+    unmaterialized_text = _unmaterialized_text(session, filters, tasks, is_complete=is_complete)
+    if not (tasks or unmaterialized_text):
         note("no tasks match" if filters else "there are no tasks yet; submit one: taskd submit -- hostname")
         return
     shown = tasks[:shown_max]
     if shown:
         named = _without_common_words(shown) if "array" in filters else shown
-        user = session.ask(endpoints.me())["user"]
-        _print(named, _why_stuck(session, shown), user)
-    if never_queued_text:
-        click.echo(never_queued_text)
+        user = session.call(endpoints.me())["user"]
+        _print_tasks(named, _stuck_reasons(session, shown), user)
+    if unmaterialized_text:
+        click.echo(unmaterialized_text)
     if not is_complete:
         note(f"these are the newest {len(shown)}; see more with --count N or --all")
     elif len(shown) > 1:
@@ -91,10 +101,10 @@ def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all:
 
 def _is_listed(task: TaskView, filters: dict[str, Any]) -> bool:
     """Whether a task appears in the table. taskd's own finished test tasks appear only with --name."""
-    return not (task.name in PROBE_NAMES and task.is_finished) or "name" in filters
+    return not (task.name in TEST_TASK_NAMES and task.is_finished) or "name" in filters
 
 
-def _never_queued_text(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_all: bool) -> str:
+def _unmaterialized_text(session: Session, filters: dict[str, Any], tasks: list[TaskView], *, is_complete: bool) -> str:
     """For --in: return a line such as "500 to come" that counts the sweep's unmaterialized tasks.
 
     A large sweep materializes its tasks gradually, and a search finds only the materialized ones. The line is empty
@@ -104,13 +114,13 @@ def _never_queued_text(session: Session, filters: dict[str, Any], tasks: list[Ta
         return ""
     array = tasks[0].array if tasks else filters["array"]
     sweep = session.read(endpoints.task(array or ""), TaskView)
-    count = Counter(sweep.count)
+    counts = Counter(sweep.count)
     states = set(filters.get("states", ("queued", "cancelled")))
-    never_started = count["cancelled"] - sum(task.state == "cancelled" for task in tasks)
+    never_started = counts["cancelled"] - sum(task.state == "cancelled" for task in tasks)
     parts = []
-    if count["to_come"] and states & {"queued", "unfinished"}:
-        parts.append(f"{count['to_come']:,} to come")
-    if never_started > 0 and is_all and states & {"cancelled", "finished"}:
+    if counts["to_come"] and states & {"queued", "unfinished"}:
+        parts.append(f"{counts['to_come']:,} to come")
+    if never_started > 0 and is_complete and states & {"cancelled", "finished"}:
         parts.append(f"{never_started:,} never started")
     return ", ".join(parts)
 
@@ -124,25 +134,25 @@ def _without_common_words(tasks: list[TaskView]) -> list[TaskView]:
     return [replace(task, name=name or task.name) for task, name in zip(tasks, names, strict=True)]
 
 
-def _why_stuck(session: Session, tasks: list[TaskView]) -> dict[str, str]:
+def _stuck_reasons(session: Session, tasks: list[TaskView]) -> dict[str, str]:
     """Return the reason for each queued task that no machine can run, by ID.
 
     Each task costs a request, so only the first EXPLAINED_MAX queued tasks are checked.
     """
-    found = {}
+    reasons = {}
     with suppress(TaskdError, TimeoutError):  # Explaining needs a leader, but listing must work without one.
-        deadline = Deadline(EXPLAIN_S)
+        deadline = Deadline(EXPLAIN_TIMEOUT_S)
         for task in islice((task for task in tasks if task.state == "queued" and task.type), EXPLAINED_MAX):
-            why = session.read(endpoints.explain(task.id), Explanation, deadline)
-            if why.reason in ("NoHandler", "NoMatchingNode"):
-                found[task.id] = f"stuck: {clean(why.text)}"
-    return found
+            explanation = session.read(endpoints.explain(task.id), Explanation, deadline)
+            if explanation.reason in ("NoHandler", "NoMatchingNode"):
+                reasons[task.id] = f"stuck: {sanitize(explanation.text)}"
+    return reasons
 
 
-def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
+def _print_tasks(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
     """Print the task table, omitting the OWNER column if all tasks belong to `user`, the caller."""
     now_utc = time.time()
-    rows = [_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
+    rows = [_task_row(task, now_utc, stuck.get(task.id, "")) for task in tasks]
     columns = list(rows[0])
     if all(task.owner == user for task in tasks):
         columns = [column for column in columns if column != "OWNER"]
@@ -150,20 +160,20 @@ def _print(tasks: list[TaskView], stuck: dict[str, str], user: str) -> None:
     print_table(columns, cells, flexible=[] if tasks[0].array else ["TASK"], optional=["TOOK", "MACHINE", "OWNER"])
 
 
-def _row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
+def _task_row(task: TaskView, now_utc: float, stuck: str) -> dict[str, str]:
     return {
-        "ID": name_of(task),
+        "ID": short_reference(task),
         "STATE": state_text(task.state),
-        "TASK": clean(task.name or task.command),
-        "OWNER": clean(task.owner),
-        "MACHINE": clean(task.worker_name or "-"),
+        "TASK": sanitize(task.name or task.command),
+        "OWNER": sanitize(task.owner),
+        "MACHINE": sanitize(task.worker_name or "-"),
         "AGE": duration_text(now_utc - task.submitted),
-        "TOOK": duration_text(took_s(task, now_utc)),
-        "NOTE": stuck or _note(task, now_utc),
+        "TOOK": duration_text(elapsed_s(task, now_utc)),
+        "NOTE": stuck or _note_text(task, now_utc),
     }
 
 
-def took_s(task: TaskView, now_utc: float) -> float | None:
+def elapsed_s(task: TaskView, now_utc: float) -> float | None:
     """Return how long a task has run: its latest attempt, plus the earlier attempts that it continues with --resume."""
     end_utc = now_utc if task.state in ("running", "cancelling") else task.finished
     if task.started is None or end_utc is None:
@@ -173,14 +183,14 @@ def took_s(task: TaskView, now_utc: float) -> float | None:
 
 def reason_text(task: TaskView) -> str:
     """Format why a task finished, such as "exit 3: no such file"."""
-    reason = clean(" ".join(task.reason.splitlines()))
+    reason = sanitize(" ".join(task.reason.splitlines()))
     if len(reason) > REASON_CHARS_MAX:
         reason = reason[: REASON_CHARS_MAX - 1] + "…"
     parts = [f"exit {task.exit_code}" if task.exit_code else "", reason]
     return ": ".join(part for part in parts if part)
 
 
-def _note(task: TaskView, now_utc: float) -> str:
+def _note_text(task: TaskView, now_utc: float) -> str:
     """Format a task's NOTE column: attempts, retry, progress, checkpoint and finish reason."""
     if is_array(task.id):
         return reason_text(task) or _progress_note(task)
@@ -204,8 +214,8 @@ def _checkpoint_note(task: TaskView, now_utc: float) -> str:
 
 def _progress_note(task: TaskView) -> str:
     """Format a sweep's task counts by state, or the progress that an unfinished task reported."""
-    count = task.count
-    if not count:
+    counts = task.count
+    if not counts:
         return progress_text(task) if task.finished is None else ""
-    others = [f"{count[word]:,} {word}" for word in ("failed", "cancelled", "running") if count[word]]
-    return ", ".join([f"{count['succeeded']:,} of {count['total']:,} succeeded", *others])
+    others = [f"{counts[state]:,} {state}" for state in ("failed", "cancelled", "running") if counts[state]]
+    return ", ".join([f"{counts['succeeded']:,} of {counts['total']:,} succeeded", *others])

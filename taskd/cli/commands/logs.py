@@ -9,18 +9,18 @@ from collections.abc import Iterator
 
 import click
 
-from taskd.cli.commands.cancel import ENDED_STATES
+from taskd.cli.commands.cancel import FINISHED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING
-from taskd.cli.following import BOTH, Printer, follow, print_output, raw_option, save_output
-from taskd.cli.following_entries import follow_entries, tag_of
-from taskd.cli.output import clean, note, plural, short, warn
+from taskd.cli.following import BOTH_STREAMS, Printer, follow_task, print_output, raw_option, save_output
+from taskd.cli.following_array import follow_array_tasks, line_prefix
+from taskd.cli.output import note, plural, sanitize, short, warn
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_result
-from taskd.client.arrays import is_array, may_name_several
+from taskd.client.arrays import is_array, may_select_several
 from taskd.client.errors import ApiError
 from taskd.client.files.fetch_directory import directory_for
+from taskd.client.responses import Result, decode_result
 from taskd.errors import Forbidden
 from taskd.schema.cluster import Handlers
 from taskd.schema.tasks import TaskView
@@ -70,31 +70,31 @@ def logs(
     """Print the output of a task."""
     if is_following and to is not None:
         raise click.UsageError(f"-f does not write files. Wait first: taskd wait {task_id}")
-    streams = _chosen_streams(stdout=stdout, stderr=stderr)
+    streams = _selected_streams(stdout=stdout, stderr=stderr)
     if is_following:
         return _follow_logs(session, task_id, streams, attempt, is_raw=is_raw)
 
     printer = Printer(is_raw=is_raw)
-    entries = _entries(session, task_id)
-    started = [entry for entry in entries if entry.attempts]
-    names_one_task = _names_one_task(task_id, entries)
-    unfinished = sum(entry.index is not None and entry.state not in ENDED_STATES for entry in entries)
-    if unfinished and not names_one_task:
+    tasks = _resolve_tasks(session, task_id)
+    started = [task for task in tasks if task.attempts]
+    is_single_task = _selects_one_task(task_id, tasks)
+    unfinished = sum(task.index is not None and task.state not in FINISHED_STATES for task in tasks)
+    if unfinished and not is_single_task:
         warn(f"{plural(unfinished, 'task')} had not finished, so output is missing")
     if to is not None:
-        path_stems = {entry.id: os.path.join(directory_for(to, entry), str(_number_or_id(entry))) for entry in started}
+        path_stems = {task.id: os.path.join(directory_for(to, task), str(_index_or_id(task))) for task in started}
         return 0 if save_output(session, path_stems, streams, attempt) else OUTPUT_MISSING
-    for entry in started:
-        if entry.index is not None and not names_one_task:
-            printer.tag = tag_of(entry)
+    for task in started:
+        if task.index is not None and not is_single_task:
+            printer.tag = line_prefix(task)
         try:
-            print_output(session, entry.id, printer, streams, attempt)
+            print_output(session, task.id, printer, streams, attempt)
         except ApiError as error:
             if len(started) == 1 or error.status == Forbidden.status:
                 raise
-            warn(f"{_number_or_id(entry)}: {error.message}")
+            warn(f"{_index_or_id(task)}: {error.message}")
             printer.is_incomplete = True
-    _explain_silence(session, entries[0].id if may_name_several(task_id) else task_id, printer)
+    _explain_empty_output(session, tasks[0].id if may_select_several(task_id) else task_id, printer)
     return printer.exit_code()
 
 
@@ -102,65 +102,65 @@ def _follow_logs(session: Session, task_id: str, streams: tuple[str, ...], attem
     """For -f: print the output of one or more tasks until they finish, and return the exit code."""
     printer = Printer(is_raw=is_raw)
     session.retry_for()
-    whole_id, *others = session.whole_ids([task_id])  # `last` may refer to another task later.
-    if others or is_array(whole_id):
-        rounds = [_entries(session, task_id)] if others else _entries_and_retries(session, whole_id)
+    full_id, *others = session.resolve_ids([task_id])  # `last` may refer to another task later.
+    if others or is_array(full_id):
+        batches = [_resolve_tasks(session, task_id)] if others else _task_batches(session, full_id)
         is_complete = True
-        for entries in filter(None, rounds):
-            is_complete &= follow_entries(session, entries, streams, attempt, is_raw=is_raw)
+        for tasks in filter(None, batches):
+            is_complete &= follow_array_tasks(session, tasks, streams, attempt, is_raw=is_raw)
         return 0 if is_complete else OUTPUT_MISSING
-    follow(session, whole_id, printer, streams, attempt)
-    _explain_silence(session, whole_id, printer)
+    follow_task(session, full_id, printer, streams, attempt)
+    _explain_empty_output(session, full_id, printer)
     return printer.exit_code()
 
 
-def _chosen_streams(*, stdout: bool, stderr: bool) -> tuple[str, ...]:
+def _selected_streams(*, stdout: bool, stderr: bool) -> tuple[str, ...]:
     """Return the streams that --stdout and --stderr select. Without either flag, both are printed."""
     if stdout == stderr:
-        return BOTH
+        return BOTH_STREAMS
     return ("stdout",) if stdout else ("stderr",)
 
 
-def _entries(session: Session, task_id: str) -> list[Result]:
+def _resolve_tasks(session: Session, task_id: str) -> list[Result]:
     """Return the array tasks of a sweep or of a selector such as `last.1-20`, or the task itself."""
     return list(map(decode_result, session.transport.lines(endpoints.results(task_id))))
 
 
-def _entries_and_retries(session: Session, sweep_id: str) -> Iterator[list[Result]]:
+def _task_batches(session: Session, sweep_id: str) -> Iterator[list[Result]]:
     """Yield a sweep's tasks, then those retried in the meantime, until no new task appears."""
     seen: set[str] = set()
     while True:
-        new = [entry for entry in _entries(session, sweep_id) if entry.id not in seen]
-        if not new:
+        unseen = [task for task in _resolve_tasks(session, sweep_id) if task.id not in seen]
+        if not unseen:
             return
-        seen.update(entry.id for entry in new)
-        yield new
+        seen.update(task.id for task in unseen)
+        yield unseen
 
 
-def _names_one_task(reference: str, entries: list[Result]) -> bool:
+def _selects_one_task(reference: str, tasks: list[Result]) -> bool:
     """Whether the user requested a single task, as opposed to a sweep that happens to have only one."""
-    if len(entries) != 1:
+    if len(tasks) != 1:
         return False
-    has_number_or_parameter = re.search(r"\.\d+$|=", reference) is not None
-    return has_number_or_parameter or reference == entries[0].id
+    has_index_or_parameter = re.search(r"\.\d+$|=", reference) is not None
+    return has_index_or_parameter or reference == tasks[0].id
 
 
-def _number_or_id(entry: Result) -> int | str:
+def _index_or_id(task: Result) -> int | str:
     """Return a task's label for file names and warnings: its index in its sweep, or else its short ID."""
-    return short(entry.id) if entry.index is None else entry.index
+    return short(task.id) if task.index is None else task.index
 
 
-def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
+def _explain_empty_output(session: Session, task_id: str, printer: Printer) -> None:
     """If no output was printed, print the likely reason. For example, the task's program may not exist."""
     if printer.has_written:
         return
     task = session.read(endpoints.task(task_id), TaskView)
     try:
         if _may_share_processes(session, task):
-            worker = f"the worker {clean(task.worker_name)}" if task.worker_name else "their workers"
+            worker = f"the worker {sanitize(task.worker_name)}" if task.worker_name else "their workers"
             warn(f"no output; calls with `concurrency` share a process, whose output is in the log of {worker}")
         elif sys.stderr.isatty():
-            note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")
+            note(f"no output; {sanitize(session.call(endpoints.explain(task_id))['text'])}")
     except ApiError as error:
         if error.code != Forbidden.code:  # A restricted user may read the output, but not the reason.
             raise

@@ -13,19 +13,19 @@ from taskd.cli.commands import node_deploy, node_users
 from taskd.cli.output import (
     amount_text,
     amounts_text,
-    clean,
     duration_text,
     instant_text,
     note,
     pairs_text,
     print_fields,
     print_json,
-    print_lines,
+    print_json_lines,
     print_table,
+    sanitize,
     size_text,
     state_text,
 )
-from taskd.cli.session import Session, completion, pass_session
+from taskd.cli.session import Session, daemon_completer, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
 from taskd.schema.cluster import GpuView, Nodes, NodeView
@@ -33,12 +33,12 @@ from taskd.util.formats.natural_order import natural_key
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger clock offsets are shown.
 DRAIN_POLL_S = 0.5
-USED_OUTSIDE = "in use outside taskd"
+USED_OUTSIDE_TEXT = "in use outside taskd"
 
 
 def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorator that adds the NODE argument, the --json option and the session to a single-node command."""
-    complete = completion(
+    complete = daemon_completer(
         lambda session: ((node.name, node.state) for node in session.read(endpoints.nodes(), Nodes).nodes)
     )
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the node as JSON.")
@@ -61,15 +61,15 @@ def list_nodes(session: Session, as_json: bool) -> None:
     """List all machines, including those that are offline."""
     nodes = session.read(endpoints.nodes(), Nodes).nodes
     if as_json:
-        print_lines(nodes)
+        print_json_lines(nodes)
         return
     now_utc = time.time()
-    rows = [_row(machine, now_utc) for machine in _machines(present(nodes))]
+    rows = [_machine_row(machine, now_utc) for machine in _group_by_machine(current_nodes(nodes))]
     columns = ["MACHINE", "STATE", "ROLES", "RUNNING", "CPU", "MEMORY", "HAS", "NOTE"]
     print_table(columns, rows, flexible=["MACHINE"], optional=["ROLES", "HAS", "MEMORY", "CPU"])
 
 
-def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
+def _group_by_machine(nodes: list[NodeView]) -> list[list[NodeView]]:
     """Group nodes by machine: a worker, followed by the separate scheduler of the same name, if any.
 
     Two workers with the same name count as two machines.
@@ -84,7 +84,7 @@ def _machines(nodes: list[NodeView]) -> list[list[NodeView]]:
     return sorted(machines, key=lambda machine: natural_key(machine[0].name))
 
 
-def _row(machine: list[NodeView], now_utc: float) -> list[str]:
+def _machine_row(machine: list[NodeView], now_utc: float) -> list[str]:
     """Return the `taskd node list` row for one machine's nodes. The figures come from its first node."""
     first, *others = machine
     usage = first.usage
@@ -94,7 +94,7 @@ def _row(machine: list[NodeView], now_utc: float) -> list[str]:
     if abs(first.clock_offset_s or 0) >= CLOCK_OFFSET_S_MAX:
         notes.append(f"clock {_clock_text(first)}")
     return [
-        clean(first.name),
+        sanitize(first.name),
         state_text(first.state),
         ", ".join(sorted(role for node in machine for role in node.roles)),
         str(first.running) if "worker" in first.roles else "-",
@@ -106,33 +106,33 @@ def _row(machine: list[NodeView], now_utc: float) -> list[str]:
     ]
 
 
-def present(nodes: list[NodeView]) -> list[NodeView]:
+def current_nodes(nodes: list[NodeView]) -> list[NodeView]:
     """Filter out the stale nodes left by earlier daemons on the same machine.
 
     Changing roles can give a machine a new node ID, while the old ID stays listed as stopped. So a stopped node loses
     each role that a connected node of the same name has, and is omitted if no role remains.
     """
-    taken = {(node.name, role) for node in nodes if node.state not in ("stopped", "lost") for role in node.roles}
+    active_roles = {(node.name, role) for node in nodes if node.state not in ("stopped", "lost") for role in node.roles}
     shown = []
     for node in nodes:
-        roles = [role for role in node.roles if node.state != "stopped" or (node.name, role) not in taken]
+        roles = [role for role in node.roles if node.state != "stopped" or (node.name, role) not in active_roles]
         if roles:
             shown.append(replace(node, roles=roles))
     return shown
 
 
-def outside_text(gpus: list[str]) -> str:
+def gpus_used_outside_text(gpus: list[str]) -> str:
     """List the GPUs that programs outside taskd are using."""
-    return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
+    return f"GPU {sanitize(', '.join(gpus))}: {USED_OUTSIDE_TEXT}"
 
 
-def _note_text(found: NodeView, now_utc: float) -> str:
+def _note_text(view: NodeView, now_utc: float) -> str:
     """Explain why a node is not up or is not accepting new tasks."""
-    is_away = found.state in ("lost", "stopped") and found.seen
-    parts = [f"last seen {duration_text(now_utc - found.seen)} ago" if is_away else "", clean(found.drain_reason)]
-    parts.append(clean(found.unavailable_reason))
-    if outside := [gpu.name for gpu in _gpus(found) if gpu.is_used_outside]:
-        parts.append(outside_text(outside))
+    is_offline = view.state in ("lost", "stopped") and view.seen
+    parts = [f"last seen {duration_text(now_utc - view.seen)} ago" if is_offline else "", sanitize(view.drain_reason)]
+    parts.append(sanitize(view.unavailable_reason))
+    if outside := [gpu.name for gpu in _gpus(view) if gpu.is_used_outside]:
+        parts.append(gpus_used_outside_text(outside))
     return ", ".join(part for part in parts if part)
 
 
@@ -140,11 +140,11 @@ def _note_text(found: NodeView, now_utc: float) -> str:
 @_node_options
 def show(session: Session, node_id: str, as_json: bool) -> None:
     """Show the reserved and used resources, GPUs and tasks of a node, by ID or name."""
-    found = session.read(endpoints.node(node_id), NodeView)
+    view = session.read(endpoints.node(node_id), NodeView)
     if as_json:
-        print_json(found)
+        print_json(view)
     else:
-        _print_node(found)
+        _print_node(view)
 
 
 @node.command(
@@ -167,31 +167,31 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
     Running tasks continue. To stop them, run `taskd pause --stop` on that machine. The node stays drained until
     `node resume`, even after a restart.
     """
-    found = session.read(endpoints.drain(node_id, reason), NodeView)
-    if found.running and not as_json:
+    view = session.read(endpoints.drain(node_id, reason), NodeView)
+    if view.running and not as_json:
         click.echo(
-            f"running tasks continue. To stop them, run `taskd pause --stop` on {found.name}: "
+            f"running tasks continue. To stop them, run `taskd pause --stop` on {view.name}: "
             "they will restart, from their last checkpoint if they have --resume",
             err=True,
         )
-    while wait and found.state == "draining":
+    while wait and view.state == "draining":
         session.retry_for()
         time.sleep(DRAIN_POLL_S)
-        found = session.read(endpoints.node(str(found.node_id)), NodeView)
-    running = f"; {found.running} still running there" if found.running else ""
-    _print_outcome(found, as_json, f"is {state_text(found.state)}{running}")
+        view = session.read(endpoints.node(str(view.node_id)), NodeView)
+    running = f"; {view.running} still running there" if view.running else ""
+    _print_outcome(view, as_json, f"is {state_text(view.state)}{running}")
     if not as_json:
-        note(f"use it again: taskd node resume {found.name}")
+        note(f"use it again: taskd node resume {view.name}")
     # A script may reboot the machine next, but tasks may still be running on a node that is lost or was resumed.
-    return 1 if wait and found.state not in ("drained", "stopped") else 0
+    return 1 if wait and view.state not in ("drained", "stopped") else 0
 
 
 @node.command("resume")
 @_node_options
 def resume(session: Session, node_id: str, as_json: bool) -> None:
     """Let a drained node accept tasks again."""
-    found = session.read(endpoints.resume(node_id), NodeView)
-    _print_outcome(found, as_json, f"is {state_text(found.state)}")
+    view = session.read(endpoints.resume(node_id), NodeView)
+    _print_outcome(view, as_json, f"is {state_text(view.state)}")
 
 
 @node.command("forget")
@@ -202,21 +202,21 @@ def forget(session: Session, node_id: str, as_json: bool) -> None:
     A name selects all offline nodes of that machine, both scheduler and worker. An ID selects one node.
     Workers are forgotten automatically after a week, unless they are drained or are also schedulers.
     """
-    found = session.read(endpoints.forget(node_id), NodeView)
-    _print_outcome(found, as_json, "is forgotten")
+    view = session.read(endpoints.forget(node_id), NodeView)
+    _print_outcome(view, as_json, "is forgotten")
 
 
-def _print_outcome(found: NodeView, as_json: bool, what: str) -> None:
+def _print_outcome(view: NodeView, as_json: bool, predicate: str) -> None:
     """Print the node as JSON, or its name followed by `predicate`, such as "lab2 is drained"."""
     if as_json:
-        print_json(found)
+        print_json(view)
     else:
-        click.echo(f"{found.name} {what}")
+        click.echo(f"{view.name} {predicate}")
 
 
-def _clock_text(found: NodeView) -> str:
+def _clock_text(view: NodeView) -> str:
     """Format a node's clock offset in red; "ok" if it is small, and a hyphen if it is unknown."""
-    offset_s = found.clock_offset_s
+    offset_s = view.clock_offset_s
     if offset_s is None:
         return "-"
     if abs(offset_s) < CLOCK_OFFSET_S_MAX:
@@ -224,40 +224,40 @@ def _clock_text(found: NodeView) -> str:
     return click.style(f"{'+' if offset_s > 0 else '-'}{duration_text(abs(offset_s))}", fg="red")
 
 
-def _print_node(found: NodeView) -> None:
-    leads = ", leads" if found.is_leader else ""
-    click.echo(f"{click.style(found.name, bold=True)}  {state_text(found.state)}{leads}")
-    round_trip_s = found.round_trip_s
+def _print_node(view: NodeView) -> None:
+    leader_suffix = ", leads" if view.is_leader else ""
+    click.echo(f"{click.style(view.name, bold=True)}  {state_text(view.state)}{leader_suffix}")
+    round_trip_s = view.round_trip_s
     print_fields(
         [
-            ("id", str(found.node_id)),
-            ("roles", ", ".join(found.roles)),
-            ("version", found.version),
-            ("address", found.address),
-            ("drained", found.drain_reason),
-            ("new tasks", found.unavailable_reason),
-            ("slots", f"{found.slots}, {found.running} busy" if found.slots else ""),
-            ("waiting there", str(found.waiting or "")),
-            *_resource_fields(found),
-            *((f"GPU {clean(gpu.name)}", _gpu_text(gpu)) for gpu in _gpus(found)),
-            ("tasks", _tasks_text(found)),
-            ("labels", pairs_text(found.labels)),
-            ("runs", ", ".join(found.types)),
-            ("clock", _clock_text(found)),
+            ("id", str(view.node_id)),
+            ("roles", ", ".join(view.roles)),
+            ("version", view.version),
+            ("address", view.address),
+            ("drained", view.drain_reason),
+            ("new tasks", view.unavailable_reason),
+            ("slots", f"{view.slots}, {view.running} busy" if view.slots else ""),
+            ("waiting there", str(view.waiting or "")),
+            *_resource_fields(view),
+            *((f"GPU {sanitize(gpu.name)}", _gpu_text(gpu)) for gpu in _gpus(view)),
+            ("tasks", _tasks_text(view)),
+            ("labels", pairs_text(view.labels)),
+            ("runs", ", ".join(view.types)),
+            ("clock", _clock_text(view)),
             ("round trip", "" if round_trip_s is None else f"{round_trip_s * 1000:.1f}ms"),
-            ("seen", instant_text(found.seen) if found.state in ("lost", "stopped") and found.seen else ""),
+            ("seen", instant_text(view.seen) if view.state in ("lost", "stopped") and view.seen else ""),
         ]
     )
 
 
-def _resource_fields(found: NodeView) -> list[tuple[str, str]]:
+def _resource_fields(view: NodeView) -> list[tuple[str, str]]:
     """Return the reserved amount of each resource, alongside the machine's actual usage."""
-    reserved = found.reserved
+    reserved = view.reserved
     texts = {
-        name: [f"{amount_text(name, reserved.get(name, 0))} of {amount_text(name, has)} reserved"]
-        for name, has in found.capacity.items()
+        name: [f"{amount_text(name, reserved.get(name, 0))} of {amount_text(name, capacity)} reserved"]
+        for name, capacity in view.capacity.items()
     }
-    usage = found.usage
+    usage = view.usage
     if usage is not None:
         cpus = f"{usage.cpu_load * usage.cpus:.1f} of the machine's {usage.cpus} used"
         used_bytes = usage.memory - usage.memory_available
@@ -269,16 +269,16 @@ def _resource_fields(found: NodeView) -> list[tuple[str, str]]:
     return [(name, "; ".join(parts)) for name, parts in texts.items()]
 
 
-def _gpus(found: NodeView) -> list[GpuView]:
-    usage = found.usage
+def _gpus(view: NodeView) -> list[GpuView]:
+    usage = view.usage
     return usage.gpus if usage is not None else []
 
 
 def _gpu_text(gpu: GpuView) -> str:
-    parts = [click.style(USED_OUTSIDE, fg="yellow")] if gpu.is_used_outside else []
+    parts = [click.style(USED_OUTSIDE_TEXT, fg="yellow")] if gpu.is_used_outside else []
     if gpu.owners:
-        parts.append(f"held by {clean(' and '.join(gpu.owners))}")
-    parts.append(clean(gpu.model) or "unknown model")
+        parts.append(f"held by {sanitize(' and '.join(gpu.owners))}")
+    parts.append(sanitize(gpu.model) or "unknown model")
     if gpu.load is not None:
         parts.append(f"{gpu.load:.0%} load")
     if gpu.memory is not None and gpu.memory_used is not None:
@@ -286,10 +286,12 @@ def _gpu_text(gpu: GpuView) -> str:
     return ", ".join(parts)
 
 
-def _tasks_text(found: NodeView) -> str:
+def _tasks_text(view: NodeView) -> str:
     """Format one line per running task that the daemon lists."""
-    tasks = found.tasks
-    lines = [f"{short_id(task.id)}  {clean(task.owner)}  {clean(task.name or task.command)}".rstrip() for task in tasks]
-    if tasks and found.running > len(tasks):
-        lines.append(f"and {found.running - len(tasks):,} more: taskd list --state running")
+    tasks = view.tasks
+    lines = [
+        f"{short_id(task.id)}  {sanitize(task.owner)}  {sanitize(task.name or task.command)}".rstrip() for task in tasks
+    ]
+    if tasks and view.running > len(tasks):
+        lines.append(f"and {view.running - len(tasks):,} more: taskd list --state running")
     return "\n".join(lines)

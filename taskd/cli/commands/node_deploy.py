@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from taskd.cli.commands.start import ROLE, Role
-from taskd.cli.deploy_console import fleet_at_terminal
+from taskd.cli.deploy_console import interactive_fleet
 from taskd.cli.output import note
 
 
@@ -25,10 +25,10 @@ fails, the others are still added, and the exit code is 1.""",
 @click.option("--no-sudo", "avoids_sudo", is_flag=True, help="Install a user service, even if sudo works.")
 def add(hosts: tuple[str, ...], roles: tuple[Role, ...], join: tuple[str, ...], avoids_sudo: bool) -> None:
     """Install taskd as a service on other machines over ssh, and run a test task on each."""
-    with fleet_at_terminal() as fleet:
-        from taskd.install.deploy.add import Addition
+    with interactive_fleet() as fleet:
+        from taskd.install.deploy.add import AddOperation
 
-        Addition(fleet, roles, join).run(hosts, avoids_sudo=avoids_sudo)
+        AddOperation(fleet, roles, join).run(hosts, avoids_sudo=avoids_sudo)
 
 
 @click.command(
@@ -41,7 +41,7 @@ Running commands continue. If a machine is switched off, repeat the upgrade late
 )
 def upgrade() -> None:
     """Make a backup, install this version on all machines added from here, and restart taskd on them."""
-    with fleet_at_terminal() as fleet:
+    with interactive_fleet() as fleet:
         from taskd.install.deploy.upgrade import upgrade_machines
 
         upgrade_machines(fleet)
@@ -56,7 +56,7 @@ def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
     Their task directories are deleted, and only the last 64 KiB of output are kept. Save what you need first,
     with `taskd fetch` and `taskd logs`.
     """
-    with fleet_at_terminal() as fleet:
+    with interactive_fleet() as fleet:
         from taskd.install.deploy.remove import abandon_machines, remove_machines
 
         if is_forced:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from taskd.cli.output import clean, note, print_json, print_table
+from taskd.cli.output import note, print_json, print_table, sanitize
 
 
 @click.command(
@@ -24,7 +24,7 @@ def users(*, as_json: bool) -> None:
     if as_json:
         print_json([{"user": user, **lease._asdict()} for user, lease in leases.items()])
     elif leases:
-        rows = [[user, clean(lease.owner), clean(lease.origin)] for user, lease in leases.items()]
+        rows = [[user, sanitize(lease.owner), sanitize(lease.origin)] for user, lease in leases.items()]
         print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible=["OWNER"])
     else:
         note("no system user is assigned on this machine")

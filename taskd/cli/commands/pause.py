@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from taskd.cli.output import clean, plural
+from taskd.cli.output import plural, sanitize
 from taskd.cli.parameters import DURATION
-from taskd.cli.session import Session, daemon_beside, pass_session
+from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import HttpRequest
@@ -22,40 +22,40 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
 
     For administrators, and for members of the group in the [worker] pause_group setting.
     """
-    found = _ask_worker(session, endpoints.pause(duration_s, stop))
-    count = found.running
-    goes_on = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
+    worker_view = _send_to_local_worker(session, endpoints.pause(duration_s, stop))
+    count = worker_view.running
+    running_text = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
     if stop:
-        goes_on = f" {plural(count, 'task')} {'stops' if count == 1 else 'stop'} here and will run elsewhere."
-    click.echo(f"{_state_sentence(found)}{goes_on if count else ''} `taskd resume` ends the pause.")
+        running_text = f" {plural(count, 'task')} {'stops' if count == 1 else 'stop'} here and will run elsewhere."
+    click.echo(f"{_availability_text(worker_view)}{running_text if count else ''} `taskd resume` ends the pause.")
 
 
 @click.command("resume", epilog="\b\nExample:\n  taskd resume")
 @pass_session
 def resume(session: Session) -> None:
     """End a pause, so that this machine accepts new tasks again."""
-    click.echo(_state_sentence(_ask_worker(session, endpoints.end_pause())))
+    click.echo(_availability_text(_send_to_local_worker(session, endpoints.unpause())))
 
 
-def _ask_worker(session: Session, call: HttpRequest) -> OwnWorker:
+def _send_to_local_worker(session: Session, request: HttpRequest) -> OwnWorker:
     """Send a request to this machine's worker, which may be a separate daemon alongside a scheduler."""
     if session.transport.is_remote:
         raise click.UsageError("this command affects only the local machine; for another one: taskd node drain NAME")
     try:
-        return session.read(call, OwnWorker)
+        return session.read(request, OwnWorker)
     except ApiError as error:
-        worker = daemon_beside(session.transport.path, "worker") if error.code == "conflict" else None
+        worker = sibling_daemon_session(session.transport.path, "worker") if error.code == "conflict" else None
         if worker is None:
             raise
     with worker:
-        return worker.read(call, OwnWorker)
+        return worker.read(request, OwnWorker)
 
 
-def _state_sentence(found: OwnWorker) -> str:
+def _availability_text(worker_view: OwnWorker) -> str:
     """Describe whether this machine's worker accepts new tasks, and if not, why."""
-    closed = (
-        f"is {clean(found.unavailable_reason)}: no new task starts here."
-        if found.unavailable_reason
+    availability = (
+        f"is {sanitize(worker_view.unavailable_reason)}: no new task starts here."
+        if worker_view.unavailable_reason
         else "accepts new tasks."
     )
-    return f"{clean(found.name)} {closed}"
+    return f"{sanitize(worker_view.name)} {availability}"

@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import clean, note, plural, print_json, print_table
-from taskd.cli.parameters import Parsed, count
+from taskd.cli.output import note, plural, print_json, print_table, sanitize
+from taskd.cli.parameters import ParsedType, integer_type
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.schema.cluster import Limits, Queues, QueueView
 from taskd.util.formats.limits import LIMIT_MAX
-from taskd.util.formats.values import format_rate, rate_per_s
+from taskd.util.formats.values import format_rate, parse_rate_per_s
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -43,24 +43,24 @@ def list_queues(session: Session, as_json: bool) -> None:
         note("no queue has settings or unfinished tasks")
     else:
         columns = ["QUEUE", "RUNNING", "WAITING", "MAX CONCURRENT", "RATE", "PRIORITY", "NOTE"]
-        print_table(columns, [_row(found) for found in queues], flexible=["QUEUE"])
+        print_table(columns, [_queue_row(view) for view in queues], flexible=["QUEUE"])
     if limits:
         click.echo()
-        rows = [[clean(limit.name), str(limit.running), clean(", ".join(limit.owners))] for limit in limits]
+        rows = [[sanitize(limit.name), str(limit.running), sanitize(", ".join(limit.owners))] for limit in limits]
         print_table(["LIMIT", "RUNNING", "USERS"], rows, flexible=["USERS"])
 
 
-def _row(found: QueueView) -> list[str]:
-    max_concurrent = found.max_concurrent
-    paused = click.style("paused", fg="yellow") if found.paused else ""
-    rate = format_rate(found.rate) if found.rate else "-"
-    numbers = [found.running, found.waiting, "-" if max_concurrent is None else max_concurrent, rate, found.priority]
-    return [clean(found.name), *map(str, numbers), paused]
+def _queue_row(view: QueueView) -> list[str]:
+    max_concurrent = view.max_concurrent
+    paused = click.style("paused", fg="yellow") if view.paused else ""
+    rate = format_rate(view.rate) if view.rate else "-"
+    numbers = [view.running, view.waiting, "-" if max_concurrent is None else max_concurrent, rate, view.priority]
+    return [sanitize(view.name), *map(str, numbers), paused]
 
 
-def _rate(text: str) -> float:
+def _parse_rate(text: str) -> float:
     """Parse --rate into starts per second. A bare 0, which removes the limit, needs no unit."""
-    return 0.0 if text == "0" else rate_per_s(text)
+    return 0.0 if text == "0" else parse_rate_per_s(text)
 
 
 @queue.command(
@@ -68,11 +68,14 @@ def _rate(text: str) -> float:
     epilog="\b\nExamples:\n  taskd queue set gpu --max-concurrent 8 --priority 10\n  taskd queue set mail --rate 10/m",
 )
 @click.option(
-    "--max-concurrent", type=count(LIMIT_MAX), metavar="N", help="Run at most N of its tasks concurrently. 0: no limit."
+    "--max-concurrent",
+    type=integer_type(LIMIT_MAX),
+    metavar="N",
+    help="Run at most N of its tasks concurrently. 0: no limit.",
 )
 @click.option(
     "--rate",
-    type=Parsed("rate", _rate),
+    type=ParsedType("rate", _parse_rate),
     metavar="N/s",
     help="Maximum start rate, evenly spaced: 10/s, 30/m. 0: no limit.",
 )
@@ -89,43 +92,45 @@ def set_queue(
         changes["priority"] = priority
     if not changes:
         raise click.UsageError(f"Nothing to change. Example: taskd queue set {shlex.quote(name)} --max-concurrent 8")
-    _change(session, name, changes, as_json)
+    _update_queue(session, name, changes, as_json)
 
 
 @queue.command("pause")
 @_queue_options
 def pause(session: Session, name: str, as_json: bool) -> None:
     """Stop starting tasks from a queue. Running tasks continue. Administrators only."""
-    _change(session, name, {"paused": True}, as_json)
+    _update_queue(session, name, {"paused": True}, as_json)
 
 
 @queue.command("resume")
 @_queue_options
 def resume(session: Session, name: str, as_json: bool) -> None:
     """Resume starting tasks from a paused queue. Administrators only."""
-    _change(session, name, {"paused": False}, as_json)
+    _update_queue(session, name, {"paused": False}, as_json)
 
 
 @queue.command("remove")
 @_queue_options
 def remove(session: Session, name: str, as_json: bool) -> None:
     """Remove a queue's settings. Its tasks remain. Administrators only."""
-    found = session.read(endpoints.remove_queue(name), QueueView)
+    view = session.read(endpoints.remove_queue(name), QueueView)
     if as_json:
-        print_json(found)
+        print_json(view)
     else:
-        started = f"; {plural(found.waiting, 'waiting task')} may start now" if found.paused else ""
-        click.echo(f"{clean(name)} no longer has any settings{started}")
+        waiting_text = f"; {plural(view.waiting, 'waiting task')} may start now" if view.paused else ""
+        click.echo(f"{sanitize(name)} no longer has any settings{waiting_text}")
 
 
-def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
+def _update_queue(session: Session, name: str, changes: Json, as_json: bool) -> None:
     """Change a queue's settings, and print its new state.
 
     Pausing or resuming an unknown queue is probably a typo, so a similar name is suggested.
     """
     before = session.find(endpoints.queue(name), QueueView)
-    is_pause_of_new = before is None and "paused" in changes  # Other settings often precede the first task.
-    names = [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if is_pause_of_new else []
+    is_pausing_unknown_queue = before is None and "paused" in changes  # Other settings often precede the first task.
+    names = (
+        [queue.name for queue in session.read(endpoints.queues(), Queues).queues] if is_pausing_unknown_queue else []
+    )
     after = session.read(endpoints.set_queue(name, changes), QueueView)
     if as_json:
         print_json(after)
@@ -140,7 +145,7 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
         from difflib import get_close_matches
 
         tasks = "no unfinished task uses this queue"
-        tasks += "".join(f"; did you mean {clean(other)}?" for other in get_close_matches(name, names, 1))
-    click.echo(f"{clean(name)}: {', '.join(parts)}; {tasks}")
+        tasks += "".join(f"; did you mean {sanitize(other)}?" for other in get_close_matches(name, names, 1))
+    click.echo(f"{sanitize(name)}: {', '.join(parts)}; {tasks}")
     if after.paused:
         note(f"start its tasks again: taskd queue resume {shlex.quote(name)}")

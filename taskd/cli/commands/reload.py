@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from taskd.cli.output import clean, note, warn
-from taskd.cli.session import Session, daemon_beside, pass_session
+from taskd.cli.output import note, sanitize, warn
+from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
-from taskd.util.system.paths import ROLE_SOCKET_NAMES, answers
+from taskd.util.system.paths import ROLE_SOCKET_NAMES, is_listening
 
 
 @click.command("reload")
@@ -20,17 +20,17 @@ def reload(session: Session) -> None:
     Returns once the new code is accepting calls. Running calls finish with the old code. If the new code cannot be
     imported, the old code stays in use, and the exit code is 1.
     """
-    answers_by_daemon = [session.ask(endpoints.reload())]
+    responses = [session.call(endpoints.reload())]
     for role in () if session.transport.is_remote else ROLE_SOCKET_NAMES:
-        other = daemon_beside(session.transport.path, role)
-        if other is not None and answers(other.transport.path):
+        other = sibling_daemon_session(session.transport.path, role)
+        if other is not None and is_listening(other.transport.path):
             with other:
-                answers_by_daemon.append(other.ask(endpoints.reload()))
-    errors = [error for answer in answers_by_daemon for error in answer["errors"]]
-    keys = dict.fromkeys(key for answer in answers_by_daemon for key in answer.get("needs_restart", ()))
+                responses.append(other.call(endpoints.reload()))
+    errors = [error for response in responses for error in response["errors"]]
+    keys = dict.fromkeys(key for response in responses for key in response.get("needs_restart", ()))
     if keys:
         # Only a warning: an error would abort every handler deployment and key rotation.
-        warn(clean(f"these changed settings need a restart: {', '.join(keys)}"))
+        warn(sanitize(f"these changed settings need a restart: {', '.join(keys)}"))
     if errors:
-        raise click.ClickException("\n".join(map(clean, dict.fromkeys(errors))))
+        raise click.ClickException("\n".join(map(sanitize, dict.fromkeys(errors))))
     note("reloaded the rest" if keys else "reloaded")

@@ -19,35 +19,35 @@ import click
 from taskd.cli.commands.list import REASON_CHARS_MAX
 from taskd.cli.csv_output import print_csv
 from taskd.cli.exit_codes import print_warnings
-from taskd.cli.files import report_left
+from taskd.cli.files import report_leftover_files
 from taskd.cli.output import (
-    clean,
-    cut,
     duration_text,
     json_text,
     metric_text,
     note,
     plural,
     print_text_lines,
+    sanitize,
     size_text,
     state_text,
     table_lines,
+    truncate,
     warn,
 )
 from taskd.cli.screen import has_screen, open_screen
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_result
-from taskd.client.left_files import has_left_files
-from taskd.client.request import is_worth_repeating
+from taskd.client.leftover_files import has_leftover_files
+from taskd.client.request import is_retryable
+from taskd.client.responses import Result, decode_result
 from taskd.client.result_table import (
-    FROM_OUTPUT,
-    OWN_COLUMNS,
+    BUILT_IN_COLUMNS,
+    METRIC_PREFIX,
     Row,
     columns_of,
-    equal_columns,
-    row_of,
+    find_constant_columns,
+    make_row,
     sorted_by,
     varies,
 )
@@ -56,11 +56,11 @@ from taskd.schema.tasks import UNFINISHED
 
 CELL_CHARS_MAX = 60
 HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory", "worker_name": "machine"}  # for display
-MARK = "*"  # suffix for a number that was parsed from the output
-AGAIN_S = 1.0
-PIPE_AGAIN_S = 10.0
+METRIC_MARK = "*"  # suffix for a number that was parsed from the output
+REFRESH_S = 1.0
+PIPE_REFRESH_S = 10.0
 NOTE_LINES = 4  # the heading and the typical notes
-REST_FACTOR = 4  # --watch sleeps this many times as long as the last read took, to limit the load on the leader.
+SLEEP_FACTOR = 4  # --watch sleeps this many times as long as the last read took, to limit the load on the leader.
 
 
 @click.command(
@@ -98,79 +98,83 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     """Show a sweep as a table, with the parameters, state and result of each task."""
     if as_csv + as_json + watch > 1:
         raise click.UsageError("--watch, --csv and --json cannot be combined: pass only one")
-    found = _watch(session, task_id, sort) if watch else _read(session, task_id)
-    _print_task_warnings(found)
-    metric_prefix = FROM_OUTPUT if as_csv or as_json else ""
-    rows = [row_of(result, metric_prefix) for result in found]
+    task_results = _watch(session, task_id, sort) if watch else _read_results(session, task_id)
+    _print_task_warnings(task_results)
+    metric_prefix = METRIC_PREFIX if as_csv or as_json else ""
+    rows = [make_row(result, metric_prefix) for result in task_results]
     columns = columns_of(rows)
     if sort is not None and not watch and _sort_column(columns, sort) is None:
-        raise click.UsageError(_no_such_column(columns, sort))
+        raise click.UsageError(_unknown_column_message(columns, sort))
     if as_json:
-        objects = ({name: _for_json(value) for name, value in row.items()} for row in _sorted(rows, columns, sort))
+        objects = ({name: _json_value(value) for name, value in row.items()} for row in _sort_rows(rows, columns, sort))
         print_text_lines([json_text(it) for it in objects])
     elif as_csv:
         print_csv([columns])
-        print_csv([_csv_value(row.get(column)) for column in columns] for row in _sorted(rows, columns, sort))
+        print_csv([_csv_value(row.get(column)) for column in columns] for row in _sort_rows(rows, columns, sort))
     else:
-        lines, notes = _table(found, rows, sort)
+        lines, notes = _render_table(task_results, rows, sort)
         print_text_lines(lines)
         for text in notes:
             note(text)
-    report_left(session, [result for result in found if has_left_files(result)])
+    report_leftover_files(session, [result for result in task_results if has_leftover_files(result)])
 
 
-def _print_task_warnings(found: Sequence[Result]) -> None:
+def _print_task_warnings(task_results: Sequence[Result]) -> None:
     """Print the tasks' warnings, and warn if only some of the successful tasks have a result."""
-    print_warnings(Counter(warning for result in found if result.state != "cancelled" for warning in result.warnings))
-    succeeded = [result for result in found if result.is_success]
+    print_warnings(
+        Counter(warning for result in task_results if result.state != "cancelled" for warning in result.warnings)
+    )
+    succeeded = [result for result in task_results if result.is_success]
     without_result_count = sum(result.result is None for result in succeeded)
     if 0 < without_result_count < len(succeeded):
         warn(f"{plural(without_result_count, 'task')} succeeded without a result")
 
 
-def _read(session: Session, task_id: str) -> list[Result]:
+def _read_results(session: Session, task_id: str) -> list[Result]:
     return [decode_result(line) for line in session.transport.lines(endpoints.results(task_id))]
 
 
 def _watch(session: Session, task_id: str, sort: str | None) -> list[Result]:
     """Redraw the table periodically, and return the results when all tasks have finished."""
-    found = _read(session, task_id)
+    task_results = _read_results(session, task_id)
     # A name, or `last`, may soon refer to another sweep.
-    whole_id = found[0].array or found[0].id
-    numbers = {result.index for result in found}
+    full_id = task_results[0].array or task_results[0].id
+    indexes = {result.index for result in task_results}
     staleness_note = ""
     read_s = 0.0
     with open_screen() if has_screen() else nullcontext() as draw:
-        while any(result.state in UNFINISHED for result in found):
+        while any(result.state in UNFINISHED for result in task_results):
             # Without --sort, running tasks come first if the screen is too small for all.
-            exceeds_screen = draw is not None and len(found) > get_terminal_size().lines - NOTE_LINES
-            ordered = sorted(found, key=lambda result: result.state != "running") if exceeds_screen else found
-            lines, notes = _table(found, [row_of(result, "") for result in ordered], sort)
+            exceeds_screen = draw is not None and len(task_results) > get_terminal_size().lines - NOTE_LINES
+            ordered = (
+                sorted(task_results, key=lambda result: result.state != "running") if exceeds_screen else task_results
+            )
+            lines, notes = _render_table(task_results, [make_row(result, "") for result in ordered], sort)
             notes += [staleness_note] if staleness_note else []
             if draw is None:
                 print_text_lines([*lines, *notes, ""])
             else:
-                draw(_frame(lines, notes))
+                draw(_render_frame(lines, notes))
 
-            time.sleep(max(PIPE_AGAIN_S if draw is None else AGAIN_S, REST_FACTOR * read_s))
+            time.sleep(max(PIPE_REFRESH_S if draw is None else REFRESH_S, SLEEP_FACTOR * read_s))
             started_at = time.monotonic()
             try:
-                found = [result for result in _read(session, whole_id) if result.index in numbers]
-                read_s = min(time.monotonic() - started_at, PIPE_AGAIN_S)
+                task_results = [result for result in _read_results(session, full_id) if result.index in indexes]
+                read_s = min(time.monotonic() - started_at, PIPE_REFRESH_S)
                 staleness_note = ""
             except TaskdError as error:
-                if not is_worth_repeating(error, is_repeatable=True, has_answered=True):
+                if not is_retryable(error, is_repeatable=True, has_responded=True):
                     raise
-                staleness_note = f"this table is not up to date: {clean(error.message)}"
-    return found
+                staleness_note = f"this table is not up to date: {sanitize(error.message)}"
+    return task_results
 
 
-def _frame(lines: Sequence[str], notes: Sequence[str]) -> str:
+def _render_frame(lines: Sequence[str], notes: Sequence[str]) -> str:
     """Return as much of the table as fits on the screen, followed by the notes."""
     shown = "\n".join(lines).split("\n")
-    room = max(2, get_terminal_size().lines - len(notes))
-    if len(shown) > room:
-        shown[room - 1 :] = [f"and {plural(len(shown) - room + 1, 'more line')}"]
+    rows_available = max(2, get_terminal_size().lines - len(notes))
+    if len(shown) > rows_available:
+        shown[rows_available - 1 :] = [f"and {plural(len(shown) - rows_available + 1, 'more line')}"]
     return "\n".join([*shown, *(click.style(text, dim=True) for text in notes)])
 
 
@@ -181,32 +185,32 @@ def _sort_column(columns: Sequence[str], sort: str) -> str | None:
     between spaces and underscores are ignored.
     """
     name = sort.removeprefix("-")
-    spellings = (name, FROM_OUTPUT + name, name.removeprefix(FROM_OUTPUT))
+    spellings = (name, METRIC_PREFIX + name, name.removeprefix(METRIC_PREFIX))
     by_heading = next((column for column, heading in HEADINGS.items() if heading == name), None)
     if exact := next((column for column in spellings if column in columns), by_heading):
         return exact
-    similar = [column for column in columns if _plain_name(column) == _plain_name(name)]
+    similar = [column for column in columns if _normalize_column(column) == _normalize_column(name)]
     return similar[0] if len(similar) == 1 else None
 
 
-def _plain_name(column: str) -> str:
+def _normalize_column(column: str) -> str:
     """Normalize a column name for comparison, so that "Test accuracy" equals "test_accuracy"."""
-    return column.removeprefix(FROM_OUTPUT).lower().replace(" ", "_")
+    return column.removeprefix(METRIC_PREFIX).lower().replace(" ", "_")
 
 
-def _no_such_column(columns: Sequence[str], sort: str) -> str:
-    known = ", ".join(clean(_heading(column, columns)) for column in columns)
+def _unknown_column_message(columns: Sequence[str], sort: str) -> str:
+    known = ", ".join(sanitize(_heading(column, columns)) for column in columns)
     return f"--sort {sort}: no task has such a result yet. The columns are: {known}"
 
 
-def _sorted(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:
+def _sort_rows(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:
     """Sort the rows as --sort specifies. They are unchanged without --sort, or if its column is unknown."""
     if sort is None or (column := _sort_column(columns, sort)) is None:
         return rows
     return sorted_by(rows, column, is_descending=sort.startswith("-"))
 
 
-def _for_json(value: object) -> object:
+def _json_value(value: object) -> object:
     """Convert a value for --json. NaN and infinity become strings, as in the API, because JSON cannot encode them."""
     if isinstance(value, float) and not math.isfinite(value):
         return json.dumps(value)
@@ -218,7 +222,7 @@ def _csv_value(value: object) -> object:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list | bool) else value
 
 
-def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
+def _render_table(task_results: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[list[str], list[str]]:
     """Return the lines of the human-readable table, and the notes below it.
 
     A metric (a number parsed from a task's output) is shown with METRIC_MARK in the result column of the same name. In
@@ -229,46 +233,47 @@ def _table(found: Sequence[Result], rows: list[Row], sort: str | None) -> tuple[
     # In a pipe, a column's position must not depend on its values.
     constant_columns = []
     if sys.stdout.isatty():
-        constant_columns = [column for column in equal_columns(rows) if column != sort_column]
+        constant_columns = [column for column in find_constant_columns(rows) if column != sort_column]
     shown = [column for column in columns if column not in constant_columns]
-    headings = {column: clean(_heading(column, columns)) for column in shown if _has_values(rows, column)}
-    with_metrics = {result.index for result in found if result.metrics}
+    headings = {column: sanitize(_heading(column, columns)) for column in shown if _has_values(rows, column)}
+    with_metrics = {result.index for result in task_results if result.metrics}
     formats: dict[str, Callable[[Any], str]] = {
         "state": cache(state_text) if sys.stdout.isatty() else str,
         "seconds": cache(duration_text),
         "memory_peak": cache(size_text),
-        "reason": lambda reason: cut(clean(reason), REASON_CHARS_MAX),
+        "reason": lambda reason: truncate(sanitize(reason), REASON_CHARS_MAX),
     }
 
-    def cells(row: Row, wanted: Iterable[str]) -> list[str]:
+    def cells(row: Row, selected_columns: Iterable[str]) -> list[str]:
         """Format the selected columns of a row."""
-        default_format = _metric_cell if row["index"] in with_metrics else _cell
+        default_format = _format_metric_cell if row["index"] in with_metrics else _format_cell
         texts = []
-        for column in wanted:
+        for column in selected_columns:
             value = row.get(column)
             as_text = formats.get(column, default_format)
             texts.append("" if value is None else as_text(value))
         return texts
 
-    may_be_left_out = headings.keys() - {sort_column}
-    optional = [headings[column] for column in _optional_columns(rows, shown) if column in may_be_left_out]
+    omittable = headings.keys() - {sort_column}
+    optional = [headings[column] for column in _optional_columns(rows, shown) if column in omittable]
     names = list(headings.values())
-    body = (cells(row, headings) for row in _sorted(rows, columns, sort))
-    lines, left_out = table_lines(names, body, flexible=names, optional=optional)
+    body = (cells(row, headings) for row in _sort_rows(rows, columns, sort))
+    lines, omitted = table_lines(names, body, flexible=names, optional=optional)
     if constant_columns:
         values = ", ".join(
-            f"{clean(it)}={text}" for it, text in zip(constant_columns, cells(rows[0], constant_columns), strict=True)
+            f"{sanitize(it)}={text}"
+            for it, text in zip(constant_columns, cells(rows[0], constant_columns), strict=True)
         )
         above = textwrap.wrap(f"in all rows: {values}", get_terminal_size().columns, break_on_hyphens=False)
         lines = above + lines
 
     notes = []
-    if left_out:
-        notes.append(f"not enough space for {plural(len(left_out), 'column')}: to see all, add | less -S")
+    if omitted:
+        notes.append(f"not enough space for {plural(len(omitted), 'column')}: to see all, add | less -S")
     if with_metrics:
-        notes.append(f"{MARK} marks the newest numbers in the output. For curves: taskd dashboard")
+        notes.append(f"{METRIC_MARK} marks the newest numbers in the output. For curves: taskd dashboard")
     if sort is not None and sort_column is None:
-        notes.append(_no_such_column(columns, sort))
+        notes.append(_unknown_column_message(columns, sort))
     counts = Counter(row["state"].replace("_", " ") for row in rows)
     if len(counts) > 1:
         notes.append(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
@@ -285,7 +290,7 @@ def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
     The index, the state, the reason and the first two varying parameters are always shown.
     """
     parameters = columns[1 : columns.index("state")]
-    result_columns = [column for column in columns if column not in (*OWN_COLUMNS, *parameters)]
+    result_columns = [column for column in columns if column not in (*BUILT_IN_COLUMNS, *parameters)]
     varying = [column for column in parameters if varies(rows, column)]
     # A column ranks where it first appears: the first result, the varying parameters, the second result, and so on.
     by_importance = [
@@ -301,9 +306,9 @@ def _optional_columns(rows: Sequence[Row], columns: Sequence[str]) -> list[str]:
     return [column for column in reversed(dict.fromkeys([*by_importance, *parameters])) if column not in varying[:2]]
 
 
-def _metric_cell(value: object) -> str:
+def _format_metric_cell(value: object) -> str:
     """Like `_format_cell`, but append METRIC_MARK to numbers, which were parsed from the task's output."""
-    return metric_text(value) + MARK if isinstance(value, float) else _cell(value)
+    return metric_text(value) + METRIC_MARK if isinstance(value, float) else _format_cell(value)
 
 
 def _heading(column: str, columns: Sequence[str]) -> str:
@@ -312,8 +317,8 @@ def _heading(column: str, columns: Sequence[str]) -> str:
     return column if heading in columns else heading
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
-    text = clean(str(_csv_value(value)))
+    text = sanitize(str(_csv_value(value)))
     return text if len(text) <= CELL_CHARS_MAX else text[: CELL_CHARS_MAX - 1] + "…"

@@ -9,12 +9,12 @@ import click
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING
-from taskd.cli.output import clean, note, plural, print_json, warn
+from taskd.cli.output import note, plural, print_json, sanitize, warn
 from taskd.cli.parameters import DURATION, SIZE
-from taskd.cli.selection import ended_within_filter, filters, ids_argument, of_yours, selection
+from taskd.cli.selection import build_selector, ended_within_filter, filter_options, ids_argument, ownership_suffix
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.arrays import entry_ids, is_array, is_entry
+from taskd.client.arrays import array_task_ids, is_array, is_array_task
 from taskd.client.errors import ApiError
 from taskd.schema.tasks import TaskDetail, TaskView
 
@@ -38,7 +38,7 @@ By default, filters select your own tasks that failed, timed out or expired.
 Use --owner or --state to select others.""",
 )
 @ids_argument
-@filters
+@filter_options
 @ended_within_filter
 @click.option("--wait", is_flag=True, help="Wait for the new tasks, and download their --fetch files.")
 @click.option("--memory", type=SIZE, metavar="SIZE", help="Reserve this much memory instead, such as 8GiB.")
@@ -84,13 +84,13 @@ def retry(
     The exit code is 1 if the given IDs leave nothing to retry. With --wait, it is the exit code of `taskd wait`, or 125
     if a returned file cannot be written to its destination.
     """
-    chosen = selection(ids, filters)
+    selector = build_selector(ids, filters)
     if not ids:
-        chosen.setdefault("states", RETRIED_STATES)
+        selector.setdefault("states", RETRIED_STATES)
     options["constraints"] = options["constraints"] or None
     options["previous_snapshot"] = options["previous_snapshot"] or None
-    named_ids = session.whole_ids(ids)
-    retried = _retry(session, chosen, options, same_files=same_files, quiet=quiet)
+    requested_ids = session.resolve_ids(ids)
+    retried = _retry_selected(session, selector, options, same_files=same_files, quiet=quiet)
     new_ids = retried.ids
 
     if as_json and not wait:
@@ -98,94 +98,94 @@ def retry(
     elif not as_json:
         for task_id in new_ids:
             click.echo(task_id)
-    unfinished_count = len(named_ids) - _count_retried(session, retried.selected_ids, named_ids)
+    unfinished_count = len(requested_ids) - _count_retried(session, retried.selected_ids, requested_ids)
     if unfinished_count > 0:
-        which = "it" if len(named_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(named_ids):,}"
+        subject = "it" if len(requested_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(requested_ids):,}"
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
-        warn(f"{which} has not finished{advice}")
+        warn(f"{subject} has not finished{advice}")
     elif not new_ids and not (as_json or quiet):
-        note(f"nothing to run again: no such task{of_yours(chosen)} has failed, or it was retried")
+        note(f"nothing to run again: no such task{ownership_suffix(selector)} has failed, or it was retried")
 
     if wait and new_ids:
-        is_partial = "array" in filters or any(map(is_entry, named_ids))
-        return _wait(session, new_ids, is_partial=is_partial, as_json=as_json, quiet=quiet)
+        is_partial = "array" in filters or any(map(is_array_task, requested_ids))
+        return _wait_for_retries(session, new_ids, is_partial=is_partial, as_json=as_json, quiet=quiet)
     return 1 if ids and not new_ids else 0
 
 
-def _count_retried(session: Session, new_ids: list[str], named: list[str]) -> int:
+def _count_retried(session: Session, new_ids: list[str], requested_ids: list[str]) -> int:
     """Count the retried tasks, for comparison with the number of `requested_ids`.
 
     Array tasks of one sweep are retried together as one new array, so if the user specified array tasks, the new arrays
     are expanded before counting.
     """
-    return len(_new_tasks(session, new_ids) if any(map(is_entry, named)) else new_ids)
+    return len(_expand_arrays(session, new_ids) if any(map(is_array_task, requested_ids)) else new_ids)
 
 
-def _new_tasks(session: Session, new_ids: list[str]) -> list[str]:
+def _expand_arrays(session: Session, new_ids: list[str]) -> list[str]:
     """Return `new_ids` with each array replaced by its array tasks."""
     task_ids: list[str] = []
     for new_id in new_ids:
         if is_array(new_id):
-            task_ids += entry_ids(session.ask(endpoints.task(new_id)))
+            task_ids += array_task_ids(session.call(endpoints.task(new_id)))
         else:
             task_ids.append(new_id)
     return task_ids
 
 
-def _wait(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, quiet: bool) -> int:
+def _wait_for_retries(session: Session, ids: list[str], *, is_partial: bool, as_json: bool, quiet: bool) -> int:
     """Wait for the retries, download their files, and return the exit code.
 
     With `is_partial`, or while other arrays of a sweep are unfinished, wait only for the retried array tasks instead of
     the whole sweep.
     """
     from taskd.cli.commands.submit import wait_and_print
-    from taskd.cli.files import report_fetched, show_bytes
-    from taskd.cli.prepared_work import PreparedWork
+    from taskd.cli.files import report_fetched, show_transfer_progress
+    from taskd.cli.prepared_submission import PreparedSubmission
     from taskd.client.files.fetched_files import unwind_on_signals
     from taskd.client.files.task_files import TaskFiles
 
     unwind_on_signals()
     sweeps = [session.read(endpoints.task(new), TaskDetail) for new in filter(is_array, ids)]
     is_partial |= any(set(sweep.unfinished_arrays).difference(ids) for sweep in sweeps)
-    awaited = _new_tasks(session, ids) if is_partial else session.whole_ids(ids)
+    awaited = _expand_arrays(session, ids) if is_partial else session.resolve_ids(ids)
     has_result = len(awaited) == 1 and session.read(endpoints.task(ids[0]), TaskView).type != "command"
-    work = PreparedWork(())
-    retried = TaskFiles(session.transport, show_bytes).of_retries(ids)
+    submission = PreparedSubmission(())
+    retried = TaskFiles(session.transport, show_transfer_progress).of_retries(ids)
     with retried.aborting_on_error():
-        code = wait_and_print(
-            session, awaited, work, as_json=as_json, quiet=quiet, has_result=has_result, retried=retried
+        exit_code = wait_and_print(
+            session, awaited, submission, as_json=as_json, quiet=quiet, has_result=has_result, retried=retried
         )
         finished = retried.finish()
-    for returned in finished:
-        report_fetched(returned)
-        code = code or (OUTPUT_MISSING if returned.problem else 0)
-    return code
+    for fetched in finished:
+        report_fetched(fetched)
+        exit_code = exit_code or (OUTPUT_MISSING if fetched.problem else 0)
+    return exit_code
 
 
-def _retry(
-    session: Session, chosen: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
+def _retry_selected(
+    session: Session, selector: dict[str, Any], options: dict[str, Any], *, same_files: bool, quiet: bool
 ) -> Retry:
     """Retry all selected tasks, and report changed files, added tasks and skipped dependents."""
-    from taskd.cli.files import show_bytes
-    from taskd.cli.work import refusal
+    from taskd.cli.files import show_transfer_progress
+    from taskd.cli.submission import to_usage_error
     from taskd.client.files.retry import Retry
     from taskd.client.files.task_files import TaskFiles
 
-    retried = Retry(TaskFiles(session.transport, show_bytes), "--same-files", **options)
+    retried = Retry(TaskFiles(session.transport, show_transfer_progress), "--same-files", **options)
     try:
-        retried.run(chosen, same_files=same_files)
+        retried.run(selector, same_files=same_files)
     except BaseException as error:
         if retried.ids:
             warn(f"retried before the error: {plural(len(retried.ids), 'task')}; the others were not")
         if isinstance(error, ApiError) and error.field:
             option, _, _ = error.field.partition("[")
             if option in options:
-                raise refusal(error) from None
+                raise to_usage_error(error) from None
         raise
     if not quiet and (text := retried.changes_text()):
-        warn(clean(text))
+        warn(sanitize(text))
     if not quiet and (text := retried.added_text()):
         warn(text)
     for text in filter(None, (retried.warning_text(), *retried.not_retried_lines())):
-        warn(clean(text))
+        warn(sanitize(text))
     return retried

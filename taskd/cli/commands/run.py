@@ -12,15 +12,23 @@ from types import FrameType
 
 import click
 
-from taskd.cli.commands.submit import with_work
-from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
-from taskd.cli.files import is_input, report_fetched, report_left
-from taskd.cli.following import Printer, follow, raw_option
+from taskd.cli.commands.submit import with_command
+from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, outcome_text, print_warnings
+from taskd.cli.files import is_redirected, report_fetched, report_leftover_files
+from taskd.cli.following import Printer, follow_task, raw_option
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.output import clean, short, warn
-from taskd.cli.prepared_work import PreparedWork
-from taskd.cli.session import Session, as_answer, check_local, pass_session
-from taskd.cli.work import WorkOptions, encode, prepare, refusal, task_options, to_option, with_whole_ids
+from taskd.cli.output import sanitize, short, warn
+from taskd.cli.prepared_submission import PreparedSubmission
+from taskd.cli.session import Session, parse_response, pass_session, require_local_daemon
+from taskd.cli.submission import (
+    SubmissionOptions,
+    encode_task,
+    prepare_submission,
+    task_options,
+    to_option,
+    to_usage_error,
+    with_resolved_dependencies,
+)
 from taskd.client import endpoints
 from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
@@ -28,7 +36,21 @@ from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.result_stream import wait_for_result
 
-PROMPTS = ("sh", "bash", "zsh", "fish", "dash", "csh", "tcsh", "python", "python3", "ipython", "R", "julia", "node")
+INTERACTIVE_PROGRAMS = (
+    "sh",
+    "bash",
+    "zsh",
+    "fish",
+    "dash",
+    "csh",
+    "tcsh",
+    "python",
+    "python3",
+    "ipython",
+    "R",
+    "julia",
+    "node",
+)
 
 
 @click.command(
@@ -78,25 +100,27 @@ def run(
     options: TaskDraft,
 ) -> int:
     """Run a command on the cluster, print its output, and return its exit code."""
-    task = with_work(options, WorkOptions(command=command, shell=shell), verb="run", ways="--shell")
+    task = with_command(options, SubmissionOptions(command=command, shell=shell), verb="run", alternatives="--shell")
     if has_terminal or has_port:
         _check_interactive(session, task, has_terminal=has_terminal)
         task = task._replace(terminal=has_terminal, port=has_port)
-    has_chosen_input = has_no_input or task.input is not None
-    if not (has_terminal or has_chosen_input) and _wants_terminal(command):
+    has_explicit_input = has_no_input or task.input is not None
+    if not (has_terminal or has_explicit_input) and _wants_terminal(command):
         warn(f"{command[0]} exits immediately without a terminal. Add -t after `taskd run`")
-    task = with_whole_ids(session, task)._replace(id=new_id(), input=None)
+    task = with_resolved_dependencies(session, task)._replace(id=new_id(), input=None)
     input_path = options.input
-    if not has_chosen_input and is_input(sys.stdin):
+    if not has_explicit_input and is_redirected(sys.stdin):
         input_path = "-"
-    work = prepare(session, [task], to=to, input_path=input_path)
+    submission = prepare_submission(session, [task], to=to, input_path=input_path)
     session.retry_for()
-    return Run(session, work, Printer(is_raw=is_raw)).run(endpoints.submit(encode(work.task.to_json())))
+    return ForegroundRun(session, submission, Printer(is_raw=is_raw)).run(
+        endpoints.submit(encode_task(submission.task.to_json()))
+    )
 
 
 def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool) -> None:
     """Reject -t or --port where it cannot work."""
-    check_local(session, "-t" if has_terminal else "--port")
+    require_local_daemon(session, "-t" if has_terminal else "--port")
     from taskd.client.interactive import terminal
 
     if has_terminal and not terminal.has_terminal():
@@ -110,68 +134,70 @@ def _check_interactive(session: Session, task: TaskDraft, *, has_terminal: bool)
 
 def _wants_terminal(command: tuple[str, ...]) -> bool:
     """Whether the user is at a terminal and starts a shell or interpreter without arguments, expecting a prompt."""
-    if len(command) != 1 or os.path.basename(command[0]) not in PROMPTS:
+    if len(command) != 1 or os.path.basename(command[0]) not in INTERACTIVE_PROGRAMS:
         return False
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-class Run:
+class ForegroundRun:
     """Runs one task in the foreground, from submission to completion."""
 
-    def __init__(self, session: Session, work: PreparedWork, printer: Printer) -> None:
+    def __init__(self, session: Session, submission: PreparedSubmission, printer: Printer) -> None:
         self._session = session
         self._printer = printer
-        self._work = work
-        self._task = work.task
-        assert work.task.id is not None
-        self._id = work.task.id
+        self._submission = submission
+        self._task = submission.task
+        assert submission.task.id is not None
+        self._id = submission.task.id
         self._is_submitted = False
-        self._signal = 0  # the first signal that this command received
+        self._received_signal = 0  # the first signal that this command received
 
-    def run(self, call: HttpRequest, on_accepted: Callable[[Json], object] = lambda answer: None) -> int:
+    def run(self, request: HttpRequest, on_accepted: Callable[[Json], object] = lambda response: None) -> int:
         """Submit the task with this request, print its output, and return its exit code. Raises ApiError, NoDaemon.
 
         `on_accepted` is called with the response.
         """
-        before = {number: signal.signal(number, self._on_signal) for number in _cancelling_signals()}
+        previous_handlers = {
+            signal_number: signal.signal(signal_number, self._on_signal) for signal_number in _cancelling_signals()
+        }
         try:
-            return self._submit_and_follow(call, on_accepted)
+            return self._submit_and_follow(request, on_accepted)
         except BrokenPipeError:
             self._cancel()  # The reader of the task's output is gone.
             raise
         finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            for signal_number, handler in previous_handlers.items():
+                signal.signal(signal_number, handler)
 
-    def _submit_and_follow(self, call: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
+    def _submit_and_follow(self, request: HttpRequest, on_accepted: Callable[[Json], object]) -> int:
         """Submit the task, relay its output or terminal until it finishes, fetch its files, and return the exit
         code.
         """
         try:
-            on_accepted(self._work.submit(self._session, call))
+            on_accepted(self._submission.submit(self._session, request))
         except ApiError as error:
-            raise refusal(error) from None
+            raise to_usage_error(error) from None
         self._is_submitted = True
-        if self._signal:  # It arrived during the submission, when there was nothing to cancel yet.
+        if self._received_signal:  # It arrived during the submission, when there was nothing to cancel yet.
             self._cancel()
-        if self._work.destination is not None:
+        if self._submission.destination is not None:
             from taskd.client.files.cut_through import prefetch_in_background
 
             prefetch_in_background(self._session.transport, self._id)
-        result = self._relay_until_end()
+        result = self._relay_until_finished()
 
-        lacks_files = not self._fetch(result)
+        is_missing_files = not self._fetch_files(result)
         print_warnings(Counter(result.get("warnings", ())))
         if result.get("leftover") and result["leftover"]["significant"]:
-            from taskd.client.answers import Result
+            from taskd.client.responses import Result
 
-            report_left(self._session, [as_answer(result, Result)])
-        if self._signal:
-            return 128 + self._signal
+            report_leftover_files(self._session, [parse_response(result, Result)])
+        if self._received_signal:
+            return 128 + self._received_signal
         self._report_failure(result)
-        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
+        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if is_missing_files else 0)
 
-    def _relay_until_end(self) -> Json:
+    def _relay_until_finished(self) -> Json:
         """Relay the task's output or terminal, and its port, until the task finishes, and return its result."""
         forwarder = None
         if self._task.port:
@@ -181,54 +207,54 @@ class Run:
         if self._task.terminal:
             from taskd.client.interactive.task_terminal import use_task_terminal
 
-            use_task_terminal(self._session.transport, self._id, lambda text: warn(clean(text)))
+            use_task_terminal(self._session.transport, self._id, lambda text: warn(sanitize(text)))
         else:
-            follow(self._session, self._id, self._printer, returns_files=self._work.destination is not None)
+            follow_task(self._session, self._id, self._printer, returns_files=self._submission.destination is not None)
         result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
-        if forwarder is not None and not self._signal:
+        if forwarder is not None and not self._received_signal:
             forwarder.finish()
         return result
 
     def _report_failure(self, result: Json) -> None:
         """Print the reason if the task did not succeed."""
         if result["state"] == "failed":
-            self._work.explain_failure(result["reason"])
+            self._submission.explain_failure(result["reason"])
         # A command that exited with an error has printed its own message, as in a shell.
-        has_failed_by_itself = result["state"] == "failed" and result["exit_code"] and not result["error"]
-        if result["state"] != "succeeded" and not has_failed_by_itself:
+        has_exited_nonzero = result["state"] == "failed" and result["exit_code"] and not result["error"]
+        if result["state"] != "succeeded" and not has_exited_nonzero:
             verb = "failed: " if result["state"] == "failed" else ""
-            warn(f"task {short(self._id)} {verb}{text_of(result)}")
+            warn(f"task {short(self._id)} {verb}{outcome_text(result)}")
 
-    def _fetch(self, result: Json) -> bool:
+    def _fetch_files(self, result: Json) -> bool:
         """Write the --fetch files. Returns False if a file is not where the user expects it.
 
         If a --resume task returned no files, its snapshot is used instead, if it has one.
         """
-        returned = self._work.start_fetching(is_single=True)
+        fetched = self._submission.start_fetching(is_single=True)
         is_returned = result.get("files") or result["state"] == "succeeded"
-        if returned is None or not (is_returned or result.get("snapshot")):
+        if fetched is None or not (is_returned or result.get("snapshot")):
             return True
-        from taskd.client.answers import Result
+        from taskd.client.responses import Result
 
-        with returned:
+        with fetched:
             if is_returned:
-                returned.take(as_answer(result, Result))
+                fetched.fetch_result(parse_response(result, Result))
             else:
-                returned.take_from_copy(as_answer(result, Result))
-        report_fetched(returned)
-        return not returned.problem
+                fetched.fetch_from_snapshot(parse_response(result, Result))
+        report_fetched(fetched)
+        return not fetched.problem
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, signal_number: int, frame: FrameType | None) -> None:
         """Cancel the task on the first signal, and keep waiting for it to finish.
 
         A second signal, or a signal during a file upload, exits this command immediately.
         """
-        if sys.platform != "win32" and self._signal and number == signal.SIGHUP:
+        if sys.platform != "win32" and self._received_signal and signal_number == signal.SIGHUP:
             return  # The shell and the terminal each send a SIGHUP.
-        if self._signal or (self._work.files and self._work.files.is_sending):
+        if self._received_signal or (self._submission.files and self._submission.files.is_sending):
             raise KeyboardInterrupt
-        self._signal = number
+        self._received_signal = signal_number
         if self._is_submitted:
             # Do not use sys.stderr here, because the signal may have interrupted a write to that stream.
             text = f"taskd: cancelling task {short(self._id)}; press Ctrl-C again to leave it running\n"
@@ -237,13 +263,13 @@ class Run:
             self._cancel()
 
     def _cancel(self) -> None:
-        self._session.ask(endpoints.cancel_once(self._id))
+        self._session.call(endpoints.cancel_once(self._id))
 
 
 def _cancelling_signals() -> list[signal.Signals]:
     if sys.platform == "win32":
         return [signal.SIGINT, signal.SIGBREAK]
-    numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
+    signals = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores SIGHUP, and it stays ignored.
-        numbers.append(signal.SIGHUP)
-    return numbers
+        signals.append(signal.SIGHUP)
+    return signals

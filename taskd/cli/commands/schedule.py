@@ -16,12 +16,11 @@ from typing import Any, ClassVar
 import click
 import msgspec
 
-from taskd.cli.arrays import FOR_NEW_FILES
-from taskd.cli.commands.submit import read_work, work_options
-from taskd.cli.files import hint_at_missing
+from taskd.cli.arrays import NEW_FILES_ADVICE
+from taskd.cli.commands.submit import read_submission, submission_options
+from taskd.cli.files import warn_about_missing_files
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import (
-    clean,
     duration_text,
     instant_text,
     json_text,
@@ -29,14 +28,15 @@ from taskd.cli.output import (
     print_fields,
     print_json,
     print_table,
+    sanitize,
     short,
     state_text,
     warn,
 )
 from taskd.cli.parameters import DURATION
-from taskd.cli.prepared_work import PreparedWork
-from taskd.cli.session import Session, as_answer, pass_session
-from taskd.cli.work import WorkOptions, json_of, refusal
+from taskd.cli.prepared_submission import PreparedSubmission
+from taskd.cli.session import Session, parse_response, pass_session
+from taskd.cli.submission import SubmissionOptions, encode_json, to_usage_error
 from taskd.client import endpoints
 from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
@@ -50,13 +50,13 @@ EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FILE_FIELDS = {"send", "send_each", "data", "project"}
 
 _local_zone = cache(local_zone)  # `taskd schedule list` needs the zone for each schedule.
-_owner = click.option("--owner", default="", metavar="USER", help="The schedule's owner. For administrators.")
-_json = click.option("--json", "as_json", is_flag=True, help="Print the response as JSON.")
+_owner_option = click.option("--owner", default="", metavar="USER", help="The schedule's owner. For administrators.")
+_json_option = click.option("--json", "as_json", is_flag=True, help="Print the response as JSON.")
 
 
 def _schedule_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorator that adds the NAME argument, the --owner option and the session to a single-schedule command."""
-    return click.argument("name")(_owner(pass_session(function)))
+    return click.argument("name")(_owner_option(pass_session(function)))
 
 
 @click.group("schedule")
@@ -110,8 +110,8 @@ file patterns. Download a run's results with `taskd fetch NAME`.""",
     type=click.Choice(["skip", "allow"]),
     help="Skip a run if the last one has not finished (default), or allow it.",
 )
-@work_options
-@_owner
+@submission_options
+@_owner_option
 @pass_session
 def add(
     session: Session,
@@ -123,28 +123,28 @@ def add(
     zone: str | None,
     missed: str | None,
     overlap: str | None,
-    work: WorkOptions,
+    work: SubmissionOptions,
     options: TaskDraft,
 ) -> None:
     """Add a schedule, or replace it."""
     if not called:
         raise click.UsageError(f"the schedule needs a name. Example: {EXAMPLE}")
-    _check_times(cron, every, zone)
+    _check_timing(cron, every, zone)
 
     existing = session.find(endpoints.schedule("GET", called, owner), ScheduleView)
     options = options._replace(parent=None)  # The leader starts the runs, not the task that adds the schedule.
     inherited = TaskDraft(submit_dir=options.submit_dir, umask=options.umask)
-    has_work = any(work) or options != inherited
-    prepared = PreparedWork(())
+    has_submission = any(work) or options != inherited
+    prepared = PreparedSubmission(())
     has_files = False
-    if existing is not None and not has_work:
-        body = _request_of(existing)  # Keep the schedule's tasks, and change only its timing.
+    if existing is not None and not has_submission:
+        body = _to_request_body(existing)  # Keep the schedule's tasks, and change only its timing.
     else:
-        when = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
-        when += ["--zone", zone] if zone else []
-        verb = shlex.join(["schedule", "add", called, *when])
-        prepared = read_work(session, work, options, verb=verb, is_scheduled=True)
-        hint_at_missing(prepared.missing)
+        timing_arguments = ["--cron", cron] if cron is not None else ["--every", f"{every:.15g}s"]
+        timing_arguments += ["--zone", zone] if zone else []
+        verb = shlex.join(["schedule", "add", called, *timing_arguments])
+        prepared = read_submission(session, work, options, verb=verb, is_scheduled=True)
+        warn_about_missing_files(prepared.missing)
         tasks = list(prepared.documents())
         zone = zone or default_zone(has_cron=cron is not None)
         body = {"tasks": tasks if prepared.is_list else {"name": called, **tasks[0]}}
@@ -153,22 +153,24 @@ def add(
     body.update((field, value) for field, value in timing_fields.items() if value is not None)
 
     try:
-        view = as_answer(
-            prepared.submit(session, endpoints.schedule("PUT", called, owner, json_of(body))), ScheduleView
+        view = parse_response(
+            prepared.submit(session, endpoints.schedule("PUT", called, owner, encode_json(body))), ScheduleView
         )
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
-        raise refusal(error, names=prepared.names) from None
+        raise to_usage_error(error, names=prepared.names) from None
 
     _print_added(called, owner, view, existing)
     if has_files or work.each_line:
-        warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {FOR_NEW_FILES}")
+        warn(f"every run uses your {'files' if has_files else 'lines'} as they are now. {NEW_FILES_ADVICE}")
     elif pattern := _guess_expanded_glob(work.command):
-        warn(clean(f"every run uses only these file names. If you typed {pattern}, put the command in --shell '...'"))
-    _warn_of_origin(existing, view)
+        warn(
+            sanitize(f"every run uses only these file names. If you typed {pattern}, put the command in --shell '...'")
+        )
+    _warn_if_origin_changed(existing, view)
 
 
-def _check_times(cron: str | None, every: float | None, zone: str | None) -> None:
+def _check_timing(cron: str | None, every: float | None, zone: str | None) -> None:
     """Raise UsageError unless --cron, --every and --zone are consistent."""
     if (cron is None) == (every is None):
         raise click.UsageError(f"specify either --cron or --every. Example: {EXAMPLE}")
@@ -178,55 +180,69 @@ def _check_times(cron: str | None, every: float | None, zone: str | None) -> Non
         raise click.UsageError("--zone is only for --cron, because --every counts elapsed time")
 
 
-def _print_added(called: str, owner: str, view: ScheduleView, before: ScheduleView | None) -> None:
+def _print_added(name: str, owner: str, view: ScheduleView, previous: ScheduleView | None) -> None:
     """Print the new schedule's timing, the timing that it replaces, and its next run."""
-    replaced = f" (replaces {_timing_text(before)})" if before else ""
-    which = shlex.join([called, "--owner", owner]) if owner else called
-    then = f"still paused: taskd schedule resume {which}" if view.paused else f"next run {_next_run_text(view)}"
-    click.echo(f"{called}: {_timing_text(view)}{replaced}; {then}")
+    replaced = f" (replaces {_timing_text(previous)})" if previous else ""
+    schedule_arguments = shlex.join([name, "--owner", owner]) if owner else name
+    status = (
+        f"still paused: taskd schedule resume {schedule_arguments}"
+        if view.paused
+        else f"next run {_next_run_text(view)}"
+    )
+    click.echo(f"{name}: {_timing_text(view)}{replaced}; {status}")
 
 
-def _guess_expanded_glob(words: Sequence[str]) -> str:
+def _guess_expanded_glob(arguments: Sequence[str]) -> str:
     """Return a glob such as in/*.csv that the user's shell appears to have expanded into these arguments, or "".
 
     The heuristic is that the arguments list every file with one directory and suffix. The schedule would never see new
     files.
     """
-    kinds = Counter((os.path.dirname(word), os.path.splitext(word)[1]) for word in words[1:] if os.path.isfile(word))
-    for (directory, suffix), count in kinds.items():
-        if count > 1 and set(glob.glob(os.path.join(glob.escape(directory), f"*{suffix}"))) <= set(words):
+    file_counts = Counter(
+        (os.path.dirname(argument), os.path.splitext(argument)[1])
+        for argument in arguments[1:]
+        if os.path.isfile(argument)
+    )
+    for (directory, suffix), count in file_counts.items():
+        if count > 1 and set(glob.glob(os.path.join(glob.escape(directory), f"*{suffix}"))) <= set(arguments):
             return os.path.join(directory, f"*{suffix}")
     return ""
 
 
 @schedule.command("list")
-@_json
+@_json_option
 @pass_session
 def list_schedules(session: Session, *, as_json: bool) -> None:
     """List your schedules; as an administrator, those of all users."""
-    found = session.read(endpoints.schedules(), ScheduleList).schedules
+    schedules = session.read(endpoints.schedules(), ScheduleList).schedules
     if as_json:
-        print_json(found)
+        print_json(schedules)
         return
-    last_states = ["skipped" if schedule.skipped else state_text(schedule.last_state) for schedule in found]
+    last_states = ["skipped" if schedule.skipped else state_text(schedule.last_state) for schedule in schedules]
     rows = [
-        [clean(schedule.name), _timing_text(schedule), _next_run_briefly(schedule), last, clean(schedule.owner)]
-        for schedule, last in zip(found, last_states, strict=True)
+        [
+            sanitize(schedule.name),
+            _timing_text(schedule),
+            _next_run_short_text(schedule),
+            last,
+            sanitize(schedule.owner),
+        ]
+        for schedule, last in zip(schedules, last_states, strict=True)
     ]
     if not rows:
         note(f"there are no schedules yet. Example: {EXAMPLE}")
-    column_count = 5 if len({schedule.owner for schedule in found}) > 1 else 4  # with or without OWNER
+    column_count = 5 if len({schedule.owner for schedule in schedules}) > 1 else 4  # with or without OWNER
     print_table(
         ["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:column_count],
         [row[:column_count] for row in rows],
         flexible=["WHEN"],
     )
-    for schedule in found:
+    for schedule in schedules:
         _warn_if_stalled(schedule)
 
 
 @schedule.command("show")
-@_json
+@_json_option
 @_schedule_options
 def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     """Show a schedule, and what it submits."""
@@ -239,13 +255,13 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
         if schedule.last
         else "-"
     )
-    skipped = f"{instant_text(schedule.skipped)}: {clean(schedule.skipped_reason)}" if schedule.skipped else ""
+    skipped = f"{instant_text(schedule.skipped)}: {sanitize(schedule.skipped_reason)}" if schedule.skipped else ""
     tasks = schedule.tasks if isinstance(schedule.tasks, list) else [schedule.tasks]
     tasks = [{**task, "notify": "(hidden)"} if task.get("notify") else task for task in tasks]
     print_fields(
         [
-            ("name", clean(schedule.name)),
-            ("owner", clean(schedule.owner)),
+            ("name", sanitize(schedule.name)),
+            ("owner", sanitize(schedule.owner)),
             ("when", _timing_text(schedule)),
             ("next", _next_run_text(schedule)),
             ("last", last),
@@ -277,29 +293,33 @@ def resume(session: Session, *, name: str, owner: str) -> None:
 def _set_paused(session: Session, name: str, owner: str, *, is_paused: bool) -> ScheduleView:
     """Pause or resume a schedule, and return the updated view. Warns when resuming a schedule that taskd paused."""
     schedule = session.read(endpoints.schedule("GET", name, owner), ScheduleView)
-    body = json.dumps({**_request_of(schedule), "paused": is_paused}).encode()
+    body = json.dumps({**_to_request_body(schedule), "paused": is_paused}).encode()
     changed = session.read(endpoints.schedule("PUT", name, schedule.owner, body), ScheduleView)
-    _warn_of_origin(schedule, changed)
+    _warn_if_origin_changed(schedule, changed)
     if not is_paused and (reason := schedule.paused_reason):
-        show = f"taskd schedule show {name} --owner {schedule.owner}"
-        warn(clean(f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show}"))
+        show_command = f"taskd schedule show {name} --owner {schedule.owner}"
+        warn(
+            sanitize(
+                f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show_command}"
+            )
+        )
     return changed
 
 
-def _request_of(schedule: ScheduleView) -> Json:
+def _to_request_body(schedule: ScheduleView) -> Json:
     """Return a PUT request body that would leave this schedule unchanged."""
     fields = msgspec.structs.asdict(schedule)
     return {name: fields[name] for name in ScheduleRequest.__struct_fields__}
 
 
-def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
+def _warn_if_origin_changed(previous: ScheduleView | None, updated: ScheduleView) -> None:
     """Warn if saving a schedule from a worker's machine changed its origin.
 
     The origin is the kind of machine that tasks come from. Some workers run only tasks from a scheduler's machine.
     """
-    if before is not None and before.origin != after.origin:
+    if previous is not None and previous.origin != updated.origin:
         warn(
-            f"{after.name} now has the origin worker, because this machine has only the worker key, and some "
+            f"{updated.name} now has the origin worker, because this machine has only the worker key, and some "
             "workers may reject its tasks. To undo that, remove the schedule and add it on a scheduler's machine"
         )
 
@@ -308,12 +328,12 @@ def _warn_of_origin(before: ScheduleView | None, after: ScheduleView) -> None:
 @_schedule_options
 def remove(session: Session, *, name: str, owner: str) -> None:
     """Remove a schedule. Tasks that it already started continue."""
-    session.ask(endpoints.schedule("DELETE", name, owner))
+    session.call(endpoints.schedule("DELETE", name, owner))
     click.echo(f"removed {name}")
 
 
 @schedule.command("run")
-@_json
+@_json_option
 @_schedule_options
 def run(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     """Start a run now, and print its task IDs."""
@@ -332,15 +352,15 @@ def _timing_text(schedule: ScheduleView) -> str:
     return schedule.cron if schedule.zone == _local_zone() else f"{schedule.cron}, {schedule.zone}"
 
 
-def _next_run_briefly(schedule: ScheduleView) -> str:
+def _next_run_short_text(schedule: ScheduleView) -> str:
     """Format the next run in local time, such as "in 12m" or "tomorrow 02:30"."""
     if schedule.next is None:
         return _next_run_text(schedule)
-    if (away_s := schedule.next - time.time()) < 3600:
-        return f"in {duration_text(away_s)}"
-    at = datetime.fromtimestamp(schedule.next)
-    day = {0: "today", 1: "tomorrow"}.get((at.date() - date.today()).days, str(at.date()))
-    return f"{day} {at:%H:%M}"
+    if (remaining_s := schedule.next - time.time()) < 3600:
+        return f"in {duration_text(remaining_s)}"
+    next_run = datetime.fromtimestamp(schedule.next)
+    day = {0: "today", 1: "tomorrow"}.get((next_run.date() - date.today()).days, str(next_run.date()))
+    return f"{day} {next_run:%H:%M}"
 
 
 def _next_run_text(schedule: ScheduleView) -> str:
@@ -356,7 +376,7 @@ def _next_run_text(schedule: ScheduleView) -> str:
 def _warn_if_stalled(schedule: ScheduleView) -> None:
     """Warn about a schedule that is not running even though no user paused it."""
     if reason := schedule.paused_reason:
-        show = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
-        warn(clean(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show}"))
+        show_command = f"taskd schedule show {schedule.name} --owner {schedule.owner}"
+        warn(sanitize(f"{schedule.name} was paused, because {reason}. Check it before you resume it: {show_command}"))
     if schedule.last and schedule.last > time.time() + 3600:
         warn(f"{schedule.name}: its last run is in the future. If the clocks are right now, pause it, then resume it")

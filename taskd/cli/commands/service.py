@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from taskd.cli.output import clean, instant_text, note, plural, print_json, print_table, warn
-from taskd.cli.parameters import DURATION, count
-from taskd.cli.session import Session, check_local, pass_session
+from taskd.cli.output import instant_text, note, plural, print_json, print_table, sanitize, warn
+from taskd.cli.parameters import DURATION, integer_type
+from taskd.cli.session import Session, pass_session, require_local_daemon
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import NotFound
@@ -49,7 +49,7 @@ Examples:
     help="Make at most N concurrent calls to this instance. Default: the worker's slots.",
 )
 @click.option("--timeout", type=DURATION, metavar="TIME", help="For tasks that set none; 0: no limit. Default: 10m.")
-@click.option("--retries", type=count(RETRIES_MAX), metavar="N", help="For tasks that set none. Default: 0.")
+@click.option("--retries", type=integer_type(RETRIES_MAX), metavar="N", help="For tasks that set none. Default: 0.")
 @click.option("--json", "as_json", is_flag=True, help="Print the registration as JSON.")
 @pass_session
 def register(session: Session, name: str, *, types: tuple[str, ...], as_json: bool, **fields: object) -> None:
@@ -60,17 +60,17 @@ def register(session: Session, name: str, *, types: tuple[str, ...], as_json: bo
 
     For administrators, and for the users in [api.restricted_users].
     """
-    check_local(session, "registration")
+    require_local_daemon(session, "registration")
     session.retry_for()
     declaration = {field: value for field, value in (fields | {"types": types or None}).items() if value is not None}
     registered = session.read(endpoints.register_service(name, declaration), RegisteredService)
     for warning in registered.warnings:
-        warn(clean(warning))
+        warn(sanitize(warning))
     if as_json:
         print_json(registered)
     else:
         types_text = plural(len(registered.types), "type")
-        click.echo(clean(f"registered {name} on {registered.node} with {types_text}; it is {registered.health}"))
+        click.echo(sanitize(f"registered {name} on {registered.node} with {types_text}; it is {registered.health}"))
 
 
 @service.command("deregister", epilog="\b\nExample:\n  taskd service deregister shop --url http://127.0.0.1:8080/")
@@ -84,7 +84,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     Then you can stop it without failing a task, so this command suits a unit's ExecStop. It is safe to repeat.
     It fails for a name or a URL that the worker does not know.
     """
-    check_local(session, "deregistration")
+    require_local_daemon(session, "deregistration")
     if url == "":
         raise click.BadParameter("it is empty: pass a value, or omit the option", param_hint="--url")
     session.retry_for()
@@ -98,7 +98,7 @@ def deregister(session: Session, name: str, url: str | None, as_json: bool) -> N
     if as_json:
         print_json(result)
     else:
-        click.echo(clean(f"{name} on {result.node} is drained"))
+        click.echo(sanitize(f"{name} on {result.node} is drained"))
 
 
 def _wait_until_drained(session: Session, name: str, url: str | None) -> DeregisteredService:
@@ -116,26 +116,26 @@ def _wait_until_drained(session: Session, name: str, url: str | None) -> Deregis
 @pass_session
 def list_services(session: Session, as_json: bool) -> None:
     """List the types and instances of services and Python handlers, with their calls in the last 15 minutes."""
-    found = session.read(endpoints.services(), ServiceList)
+    listing = session.read(endpoints.services(), ServiceList)
     if as_json:
-        print_json(found)
+        print_json(listing)
         return
-    if not found.types:
+    if not listing.types:
         note("no service is registered; register one: taskd service register NAME --url URL")
         return
     optional = ["P95", "PER SECOND"]
     columns = ["TYPE", "HEALTH", "INSTANCES", "OPEN", "BACKLOG", *_STATISTICS_COLUMNS]
-    print_table(columns, map(_type_row, found.types), flexible=["TYPE"], optional=optional)
-    if found.instances:
+    print_table(columns, map(_type_row, listing.types), flexible=["TYPE"], optional=optional)
+    if listing.instances:
         click.echo()
         columns = ["SERVICE", "MACHINE", "HEALTH", "OPEN", *_STATISTICS_COLUMNS, "URL"]
-        print_table(columns, map(_instance_row, found.instances), flexible=["SERVICE"], optional=["URL", *optional])
-    note(f"calls are counted since {instant_text(found.since, found.at)}")
+        print_table(columns, map(_instance_row, listing.instances), flexible=["SERVICE"], optional=["URL", *optional])
+    note(f"calls are counted since {instant_text(listing.since, listing.at)}")
 
 
 def _type_row(view: TypeView) -> list[str]:
     return [
-        clean(view.type),
+        sanitize(view.type),
         _health_text(view.health),
         f"{view.healthy_instances}/{view.instances}",
         f"{view.open_calls}/{view.capacity}",
@@ -146,12 +146,12 @@ def _type_row(view: TypeView) -> list[str]:
 
 def _instance_row(view: InstanceView) -> list[str]:
     return [
-        clean(view.name) if view.kind == "service" else "(Python handlers)",
-        clean(view.node),
+        sanitize(view.name) if view.kind == "service" else "(Python handlers)",
+        sanitize(view.node),
         _health_text(view.health),
         f"{view.open_calls}/{view.capacity}",
         *_statistics_cells(view.statistics),
-        clean(view.url),
+        sanitize(view.url),
     ]
 
 

@@ -11,25 +11,25 @@ from itertools import pairwise
 import click
 from msgspec.structs import replace
 
-from taskd.cli.commands.list import took_s
+from taskd.cli.commands.list import elapsed_s
 from taskd.cli.exit_codes import signal_text
 from taskd.cli.output import (
     amounts_text,
-    clean,
     duration_text,
     instant_text,
     metric_text,
-    name_of,
     note,
     pairs_text,
     plural,
     print_fields,
     print_json,
+    sanitize,
+    short_reference,
     size_text,
     state_text,
 )
 from taskd.cli.progress import progress_text
-from taskd.cli.selection import for_each, id_argument
+from taskd.cli.selection import for_each_selected_task, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -41,24 +41,24 @@ from taskd.util.formats.deletions import deletion_text
 
 TAIL_LINES = 10
 FILES_SHOWN_MAX = 20
-WORKER_S = 5.0  # The timeout for listing the task's files.
-LEADER_S = 1.0  # The timeout for querying the leader about a running task.
+LISTING_TIMEOUT_S = 5.0  # The timeout for listing the task's files.
+EXPLAIN_TIMEOUT_S = 1.0  # The timeout for querying the leader about a running task.
 TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
-PROVISIONAL = "it finished while a scheduler was offline; that scheduler may have a different result"
-DIVIDED = "two leaders that could not reach each other both started it"
-CAME_BACK = "a worker that was considered lost came back with a running command or a result"
-TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was unreachable"
-ELSEWHERE = "a new one, because this worker cannot enter yours or runs tasks as another user"
+PROVISIONAL_TEXT = "it finished while a scheduler was offline; that scheduler may have a different result"
+SPLIT_BRAIN_TEXT = "two leaders that could not reach each other both started it"
+WORKER_RETURNED_TEXT = "a worker that was considered lost came back with a running command or a result"
+RETRIES_EXCEEDED_TEXT = "it ran more often than its retries allow, because a worker or scheduler was unreachable"
+NEW_DIRECTORY_TEXT = "a new one, because this worker cannot enter yours or runs tasks as another user"
 STORED_KINDS = {"sent": "sent files", "returned": "returned", "state": "last state"}
-UNCOUNTED = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
+UNCOUNTED_OUTCOMES = (None, "lost", "preempted", "returned", "unavailable")  # These outcomes do not count as retries.
 
 
 @click.command("show", epilog="\b\nExamples:\n  taskd show last\n  taskd show 5b3f2a1c --json | jq .attempts")
 @id_argument
 @click.option("--json", "as_json", is_flag=True, help="Print everything as JSON.")
 @pass_session
-@for_each
+@for_each_selected_task
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: its definition, state, attempts and error, and the tail of its output."""
     task = session.read(endpoints.task_with_stored(task_id), TaskDetail)
@@ -75,75 +75,80 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
         *_retention_fields(task, now_utc),
         ("message", _notification_text(session, task.notify_task)),
     )
-    print_fields((name, clean(value, "\n\t")) for name, value in fields)
+    print_fields((name, sanitize(value, "\n\t")) for name, value in fields)
     for attempt in task.attempts:
         _show_attempt(attempt, now_utc, with_leader=bool(_irregular_attempts_text(task)))
     if task.result is not None:
-        _show_block("result", _cut(json.dumps(task.result, indent=2, ensure_ascii=False)))
+        _show_block("result", _truncate(json.dumps(task.result, indent=2, ensure_ascii=False)))
     if task.attempts:
         _show_tails(task)
         _show_files(session, task)
     if not task.type:  # The [api] read setting hides the details.
         note("only its owner and administrators see more")
     elif task.state == "waiting" and task.attempts:
-        _show_absent_worker(session, task, now_utc)
+        _show_offline_worker(session, task, now_utc)
     elif task.state in ("queued", "scheduled", "retrying", "assigned", "waiting"):
-        note(f"why it is waiting: taskd explain {name_of(task)}")
+        note(f"why it is waiting: taskd explain {short_reference(task)}")
     elif task.state == "running" and not is_array(task.id):
-        _show_absent_worker(session, task, now_utc)
+        _show_offline_worker(session, task, now_utc)
 
 
-def _show_absent_worker(session: Session, task: TaskDetail, now_utc: float) -> None:
+def _show_offline_worker(session: Session, task: TaskDetail, now_utc: float) -> None:
     """If a started task's worker is offline, print what will happen to the task, and when."""
     # Only the leader can explain a task, and the cluster may currently have none.
     with suppress(TaskdError, TimeoutError):
-        why = session.read(endpoints.explain(task.id), Explanation, Deadline(LEADER_S))
-        if why.reason == "MayStillRun":
-            click.echo(clean(why.text))
-        elif why.reason == "WorkerAway" and why.until is not None:
-            then = "fails" if task.on_lost == "fail" else "runs elsewhere"
+        explanation = session.read(endpoints.explain(task.id), Explanation, Deadline(EXPLAIN_TIMEOUT_S))
+        if explanation.reason == "MayStillRun":
+            click.echo(sanitize(explanation.text))
+        elif explanation.reason == "WorkerAway" and explanation.until is not None:
+            consequence = "fails" if task.on_lost == "fail" else "runs elsewhere"
             if task.on_lost == "fail" and task.type == "command":
-                then += ", unless a scheduler is missing,"
-            click.echo(f"{then} at {instant_text(why.until, now_utc)} if {clean(task.worker_name or '')} is not back")
+                consequence += ", unless a scheduler is missing,"
+            click.echo(
+                f"{consequence} at {instant_text(explanation.until, now_utc)} if {sanitize(task.worker_name or '')} "
+                "is not back"
+            )
 
 
 def _notification_text(session: Session, notify_task: str | None) -> str:
     """Describe the state of the task that sends the --notify message, with the reason if an attempt failed."""
-    found = session.find(endpoints.task(notify_task), TaskDetail) if notify_task else None
-    if found is None:
+    notifier = session.find(endpoints.task(notify_task), TaskDetail) if notify_task else None
+    if notifier is None:
         return ""
-    errors = [attempt.stderr_tail.strip() for attempt in found.attempts if attempt.exit_code]
-    reason = found.reason
-    if errors and found.state != "succeeded":
+    errors = [attempt.stderr_tail.strip() for attempt in notifier.attempts if attempt.exit_code]
+    reason = notifier.reason
+    if errors and notifier.state != "succeeded":
         reason = errors[-1].rpartition("\n")[2]
-    return f"task {name_of(found)}, {found.state.replace('_', ' ')}" + (f": {reason}" if reason else "")
+    return f"task {short_reference(notifier)}, {notifier.state.replace('_', ' ')}" + (f": {reason}" if reason else "")
 
 
 def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
     """Return (label, text) pairs for what a task runs and needs. Fields with empty text are not printed."""
     is_hidden = not task.type  # The [api] read setting hides the details of other users' tasks.
-    work_label = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(task.type, "handler")
-    work_text = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
+    command_label = {"command": "command", "http": "calls", "notify": "built in", "": "command"}.get(
+        task.type, "handler"
+    )
+    command_text = task.shell or shlex.join(task.argv).replace("'{}'", "{}") or task.type or task.command
     if task.http:
-        work_text = f"{task.http.get('method', 'POST')} {task.http.get('url')}"
+        command_text = f"{task.http.get('method', 'POST')} {task.http.get('url')}"
     has_params = task.params is not None
     implied_constraints = ("files", f"software.{task.software}")
     return [
         ("name", task.name),
-        (work_label, work_text),
+        (command_label, command_text),
         ("sweep", pairs_text({name: value for name, value in (task.array_spec or {}).items() if value})),
         ("progress", progress_text(task)),
         ("printed", ", ".join(f"{name}={metric_text(float(value))}" for name, value in task.metrics.items())),
         ("time left", f"about {duration_text(task.time_left)}" if task.time_left else ""),
         ("number", f"{task.index} of {task.sweep or task.array}" if task.array else ""),
         ("Slurm job", str(task.job_number or "")),
-        ("parameters", _cut(pairs_text(task.parameters))),
-        ("item", _cut(task.item or "")),
-        ("after", _cut(", ".join(task.after))),
-        ("params", _cut(json.dumps(task.params, ensure_ascii=False)) if has_params else ""),
+        ("parameters", _truncate(pairs_text(task.parameters))),
+        ("item", _truncate(task.item or "")),
+        ("after", _truncate(", ".join(task.after))),
+        ("params", _truncate(json.dumps(task.params, ensure_ascii=False)) if has_params else ""),
         ("directory", task.cwd or task.submit_dir),
         ("project", _project_text(task.project)),
-        ("data", _cut(", ".join(task.data))),
+        ("data", _truncate(", ".join(task.data))),
         ("input", _input_text(task)),
         ("software", task.software),
         ("variables", pairs_text(task.env)),
@@ -159,8 +164,8 @@ def _definition_fields(task: TaskDetail) -> list[tuple[str, str]]:
             ", ".join(filter(None, ("has a terminal" if task.terminal else "", "has a port" if task.port else ""))),
         ),
         ("only where", ", ".join(text for text in task.constraints if text not in implied_constraints)),
-        ("returns", _cut(", ".join(task.fetch))),
-        ("each gets", _cut(", ".join(task.send_each))),
+        ("returns", _truncate(", ".join(task.fetch))),
+        ("each gets", _truncate(", ".join(task.send_each))),
         ("inputs/", "the files returned by its prerequisites" if task.after_files else ""),
         ("resumes", "in the same directory, with all its files" if task.resume else ""),
         ("exec of", task.exec_of or ""),
@@ -185,21 +190,21 @@ def _project_text(project: Json | None) -> str:
 
 def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     """Return (label, text) pairs for a task's timestamps, retries and outcome."""
-    again = f"up to {plural(task.retries, 'time')}" if task.retries else ""
+    retries_text = f"up to {plural(task.retries, 'time')}" if task.retries else ""
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
         ("not before", instant_text(task.not_before, now_utc)),
         ("must start by", instant_text(task.deadline, now_utc)),
         ("next try", instant_text(task.due, now_utc) if task.finished is None else ""),
         ("finished", instant_text(task.finished, now_utc)),
-        ("took", duration_text(took_s(task, now_utc))),
+        ("took", duration_text(elapsed_s(task, now_utc))),
         ("checkpoint", _checkpoint_text(task, now_utc)),
         ("warning", task.progress.snapshot_problem if task.progress is not None else ""),
         ("timeout", duration_text(task.timeout) if task.timeout else ""),
-        ("retries", again),
+        ("retries", retries_text),
         ("when lost", "fails" if task.on_lost == "fail" else ""),
         ("reason", task.reason),
-        ("provisional", PROVISIONAL if task.provisional else ""),
+        ("provisional", PROVISIONAL_TEXT if task.provisional else ""),
         ("history", _irregular_attempts_text(task)),
     ]
 
@@ -258,23 +263,23 @@ def _irregular_attempts_text(task: TaskDetail) -> str:
     attempts = task.attempts
     if len({attempt.number for attempt in attempts}) < len(attempts):
         # Both sides of the network partition continued from the same attempt number.
-        return f"{DIVIDED}; the attempt at the bottom counts"
+        return f"{SPLIT_BRAIN_TEXT}; the attempt at the bottom counts"
     if any(later.number < earlier.number for earlier, later in pairwise(attempts)):
-        return f"{CAME_BACK}; the attempt at the bottom counts"
-    if sum(attempt.outcome not in UNCOUNTED for attempt in attempts) > task.retries + 1:
-        return f"{TOO_OFTEN}; the attempt at the bottom counts"
+        return f"{WORKER_RETURNED_TEXT}; the attempt at the bottom counts"
+    if sum(attempt.outcome not in UNCOUNTED_OUTCOMES for attempt in attempts) > task.retries + 1:
+        return f"{RETRIES_EXCEEDED_TEXT}; the attempt at the bottom counts"
     return ""
 
 
 def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) -> None:
     """Print where and how one attempt ran. `with_leader` adds the leader that started it, taken from its fence."""
     outcome = attempt.outcome or ("running" if attempt.started else "waiting at the worker")
-    colour = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
-    where = clean(attempt.worker_name or str(attempt.worker))
+    color = {"ok": "green", "running": "cyan"}.get(outcome, None if outcome.startswith("waiting") else "red")
+    location = sanitize(attempt.worker_name or str(attempt.worker))
     if with_leader:
         term, leader = attempt.fence.split(".")[:2]
-        where += f", started by node {leader} in term {term}"
-    click.echo(f"attempt {attempt.number} on {where}: {click.style(outcome.replace('_', ' '), fg=colour)}")
+        location += f", started by node {leader} in term {term}"
+    click.echo(f"attempt {attempt.number} on {location}: {click.style(outcome.replace('_', ' '), fg=color)}")
     end_utc = attempt.ended or now_utc
     error = attempt.error
     fields = [
@@ -285,22 +290,22 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
         ("cpu time", duration_text(attempt.cpu_s) if attempt.cpu_s else ""),
         ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
         ("reason", attempt.reason),
-        ("directory", ELSEWHERE if attempt.missed_submit_dir else ""),
-        ("leftover", _left_text(attempt.leftover)),
+        ("directory", NEW_DIRECTORY_TEXT if attempt.missed_submit_dir else ""),
+        ("leftover", _leftover_text(attempt.leftover)),
         *(("warning", text) for text in attempt.warnings),
     ]
     if error:
         fields.append(("error", f"{error.type}: {error.message}".rstrip(": ")))
         fields.append(("", error.traceback.rstrip()))
-    print_fields(((name, clean(value, "\n\t")) for name, value in fields), indent="  ")
+    print_fields(((name, sanitize(value, "\n\t")) for name, value in fields), indent="  ")
 
 
-def _left_text(left: LeftoverFilesView | None) -> str:
+def _leftover_text(leftover: LeftoverFilesView | None) -> str:
     """Format the number and size of an attempt's leftover files."""
-    if left is None or not left.count:
+    if leftover is None or not leftover.count:
         return ""
-    return f"{plural(left.count, 'file')} ({size_text(left.bytes)})" + (
-        ", lost for lack of disk space" if left.lost else ""
+    return f"{plural(leftover.count, 'file')} ({size_text(leftover.bytes)})" + (
+        ", lost for lack of disk space" if leftover.lost else ""
     )
 
 
@@ -310,17 +315,17 @@ def _show_files(session: Session, task: TaskDetail) -> None:
     if task.type != "command" or (last.leftover is None and last.outcome == "ok"):
         return
     try:
-        listing = session.read(endpoints.directory(task.id), DirectoryListing, Deadline(WORKER_S))
+        listing = session.read(endpoints.directory(task.id), DirectoryListing, Deadline(LISTING_TIMEOUT_S))
     except (TaskdError, TimeoutError) as error:
         if last.leftover is not None and last.leftover.count:
             _show_block("files", error.message if isinstance(error, TaskdError) else "listing them timed out")
         return
-    lines = [f"{size_text(file.bytes):>8}  {clean(file.name)}" for file in listing.files[:FILES_SHOWN_MAX]]
+    lines = [f"{size_text(file.bytes):>8}  {sanitize(file.name)}" for file in listing.files[:FILES_SHOWN_MAX]]
     if listing.count > len(lines):
         lines.append(f"and {listing.count - len(lines):,} more")
     if lines:
-        _show_block(f"files on {clean(listing.worker_name)}", "\n".join(lines))
-        note(f"to download files: taskd fetch {name_of(task)} PATTERN")
+        _show_block(f"files on {sanitize(listing.worker_name)}", "\n".join(lines))
+        note(f"to download files: taskd fetch {short_reference(task)} PATTERN")
 
 
 def _show_tails(task: TaskDetail) -> None:
@@ -337,10 +342,10 @@ def _show_tails(task: TaskDetail) -> None:
 def _show_block(heading: str, text: str) -> None:
     click.echo(f"{heading}:")
     for line in text.split("\n"):
-        click.echo(f"  {clean(line, TAB)}")
+        click.echo(f"  {sanitize(line, TAB)}")
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     return (
         text if len(text) <= VALUE_CHARS_MAX else text[:VALUE_CHARS_MAX] + f"… ({len(text):,} characters; see --json)"
     )

@@ -8,20 +8,20 @@ from typing import Any, Literal
 
 import click
 
-from taskd.cli.parameters import Parsed
+from taskd.cli.parameters import ParsedType
 
 Role = Literal["scheduler", "worker"]
 ROLES: tuple[Role, ...] = ("scheduler", "worker")
 
 
 def _parse_roles(text: str) -> tuple[Role, ...]:
-    words = {word.strip() for word in text.split(",")}
-    if not words <= set(ROLES):
+    names = {name.strip() for name in text.split(",")}
+    if not names <= set(ROLES):
         raise ValueError(f"{text!r} is not scheduler, worker, or scheduler,worker")
-    return tuple(role for role in ROLES if role in words)
+    return tuple(role for role in ROLES if role in names)
 
 
-ROLE = Parsed("role", _parse_roles)  # one role, or both separated by a comma
+ROLE = ParsedType("role", _parse_roles)  # one role, or both separated by a comma
 
 
 @click.command(

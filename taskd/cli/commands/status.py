@@ -12,20 +12,20 @@ from shutil import get_terminal_size
 
 import click
 
-from taskd.cli.output import clean, note, print_json
+from taskd.cli.output import note, print_json, sanitize
 from taskd.cli.screen import has_screen, open_screen
-from taskd.cli.session import Session, as_answer, pass_session
-from taskd.cli.status_screen import frame
+from taskd.cli.session import Session, parse_response, pass_session
+from taskd.cli.status_screen import render_frame
 from taskd.client import endpoints
-from taskd.client.request import is_worth_repeating
+from taskd.client.request import is_retryable
 from taskd.errors import TaskdError
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Failure, Failures, Live
 from taskd.schema.problems import NO_LEADER, ProblemView
 
-QUIET_S = 2.0  # After this long without data, check whether the cluster has a leader.
-AGAIN_S = 0.5  # The delay between retries while no daemon responds.
-FAILURES_S = 5.0  # How often to request the failures, which cost more than a summary.
+IDLE_TIMEOUT_S = 2.0  # After this long without data, check whether the cluster has a leader.
+RETRY_DELAY_S = 0.5  # The delay between retries while no daemon responds.
+FAILURES_INTERVAL_S = 5.0  # How often to request the failures, which cost more than a summary.
 
 
 @click.command(
@@ -47,26 +47,26 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
     "Reserved" is what tasks requested. "Used" is measured, and includes programs outside taskd.
     """
     is_screen = watch and not as_json and has_screen()
-    with closing(_snapshots(session)) as snapshots, open_screen() if is_screen else nullcontext() as draw:
-        for live, failures in snapshots:
+    with closing(_status_updates(session)) as updates, open_screen() if is_screen else nullcontext() as draw:
+        for live, failures in updates:
             if draw is not None:
-                draw("\n".join(frame(live, failures, *get_terminal_size())))
+                draw("\n".join(render_frame(live, failures, *get_terminal_size())))
             elif as_json:
                 print_json({"live": live, "failures": failures})
             else:  # Pipes and files get everything, with an empty line between frames.
                 width = get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
                 end = "\n" if watch else ""
-                click.echo("\n".join(frame(live, failures, width, None)) + end)
+                click.echo("\n".join(render_frame(live, failures, width, None)) + end)
             if not watch:
                 break
     if not as_json and sys.stderr.isatty():
-        _note_moved_ports(session)
+        _print_moved_port_hints(session)
     if failures and not as_json:
         note("failures: taskd list --state failed,timed_out,expired; again: taskd retry ID")
     return 1 if live.health == "down" else 0
 
 
-def _note_moved_ports(session: Session) -> None:
+def _print_moved_port_hints(session: Session) -> None:
     """Print a hint for each scheduler that listens on another port because its default port was taken.
 
     This is not a cluster problem: two schedulers may share a machine, and mDNS finds any port.
@@ -74,13 +74,14 @@ def _note_moved_ports(session: Session) -> None:
     with suppress(TaskdError):
         for moved in session.read(endpoints.cluster(), ClusterView).moved_ports:
             note(
-                f"{clean(moved.node)} listens on port {moved.port}, because another program was using {moved.usual}. "
+                f"{sanitize(moved.node)} listens on port {moved.port}, because another program was using "
+                f"{moved.usual}. "
                 "A firewall or --join may still expect that port. "
                 f"To find the program: sudo ss -ltnp 'sport = :{moved.usual}'"
             )
 
 
-def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
+def _status_updates(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures whenever they change. Without a leader, yield the daemon's own view.
 
     Raises NoDaemon and ApiError if the first request fails.
@@ -90,14 +91,14 @@ def _snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
         try:
             cluster = session.read(endpoints.cluster(), ClusterView)
             if _has_leader(cluster):
-                yield from _live_snapshots(session)
+                yield from _live_updates(session)
             else:
                 yield _down_summary(cluster, cluster.problems), []
         except TaskdError as error:
-            if cluster is None or not is_worth_repeating(error, is_repeatable=True, has_answered=True):
+            if cluster is None or not is_retryable(error, is_repeatable=True, has_responded=True):
                 raise
-            yield _down_summary(cluster, (_no_answer(error),)), []
-        time.sleep(AGAIN_S)
+            yield _down_summary(cluster, (_problem_from_error(error),)), []
+        time.sleep(RETRY_DELAY_S)
 
 
 def _down_summary(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Live:
@@ -105,7 +106,7 @@ def _down_summary(cluster: ClusterView, problems: tuple[ProblemView, ...]) -> Li
     return Live(at=time.time(), cluster=cluster.cluster, health="down", problems=problems)
 
 
-def _no_answer(error: TaskdError) -> ProblemView:
+def _problem_from_error(error: TaskdError) -> ProblemView:
     """Present a failed request as a cluster problem."""
     return ProblemView(NO_LEADER, node_id=None, node="", since=time.time(), text=error.message, advice="")
 
@@ -114,11 +115,11 @@ def _has_leader(cluster: ClusterView) -> bool:
     return cluster.leader is not None and cluster.health != "down"
 
 
-def _live_snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
+def _live_updates(session: Session) -> Generator[tuple[Live, list[Failure]]]:
     """Yield the summary and the failures until the stream closes or the cluster has no leader."""
     failures: list[Failure] = []
-    asked_at = -inf
-    for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
+    failures_requested_at = -inf
+    for line in session.transport.lines_or_silence(endpoints.live(), IDLE_TIMEOUT_S):
         if line is None and not _has_leader(session.read(endpoints.cluster(), ClusterView)):
             return  # Without a leader, the stream would report no further changes.
         if line is None or not line.startswith(b"data:"):
@@ -126,8 +127,8 @@ def _live_snapshots(session: Session) -> Generator[tuple[Live, list[Failure]]]:
         event = json.loads(line.removeprefix(b"data:"))
         if "health" not in event:
             continue  # A different kind of event: a leader change.
-        if time.monotonic() - asked_at >= FAILURES_S:
+        if time.monotonic() - failures_requested_at >= FAILURES_INTERVAL_S:
             with suppress(TaskdError):  # The rest is worth showing without the failures.
                 failures = session.read(endpoints.failures(), Failures).failures
-            asked_at = time.monotonic()
-        yield as_answer(event, Live), failures
+            failures_requested_at = time.monotonic()
+        yield parse_response(event, Live), failures

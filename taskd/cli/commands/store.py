@@ -12,7 +12,7 @@ import click
 
 from taskd.cli.output import plural, print_json
 from taskd.errors import ConfigError
-from taskd.util.formats.urls import without_password
+from taskd.util.formats.urls import redact_password
 
 
 @click.group("store")
@@ -29,13 +29,15 @@ def check(url: str, as_json: bool) -> None:
     if as_json:
         print_json(report._asdict())
         return
-    leads = "no tasks yet" if report.last_leader is None else f"node {report.last_leader} was the last leader"
-    kept = (
+    leader_text = "no tasks yet" if report.last_leader is None else f"node {report.last_leader} was the last leader"
+    durability_text = (
         "replicated: commits wait for a second server"
         if report.replicated
         else "local: commits do not wait for a replica"
     )
-    click.echo(f"ok: PostgreSQL {report.version}, {leads}\nround trip: {report.round_trip_ms:.1f} ms\n{kept}")
+    click.echo(
+        f"ok: PostgreSQL {report.version}, {leader_text}\nround trip: {report.round_trip_ms:.1f} ms\n{durability_text}"
+    )
 
 
 @store.command(
@@ -55,22 +57,23 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
     from taskd.config import settings as config
     from taskd.util.system import paths
 
-    directory = Path(state_dir or config.load(None, os.environ, {}).node.state_dir or paths.places().state)
+    directory = Path(state_dir or config.load(None, os.environ, {}).node.state_dir or paths.base_directories().state)
     if back:
         count = _import_migrate().move_back(directory, url)
-        elsewhere = "another scheduler has the tasks: start that one first"
-        what = elsewhere if count is None else f"moved {plural(count, 'task')} back"
-        click.echo(f"{what}. Remove `url` from the configuration, and start the scheduler")
+        other_scheduler_text = "another scheduler has the tasks: start that one first"
+        outcome = other_scheduler_text if count is None else f"moved {plural(count, 'task')} back"
+        click.echo(f"{outcome}. Remove `url` from the configuration, and start the scheduler")
         return
     count, is_running = _import_migrate().move(directory, url)
     if is_running and count is not None:
         click.echo(f"copied {plural(count, 'task')}. Now stop all schedulers, and run this again")
         return
-    what = "another scheduler has already moved the tasks" if count is None else f"moved {plural(count, 'task')}"
-    shown = without_password(url)
-    password = "" if shown == url else " with the password instead of ***"
+    outcome = "another scheduler has already moved the tasks" if count is None else f"moved {plural(count, 'task')}"
+    redacted_url = redact_password(url)
+    password = "" if redacted_url == url else " with the password instead of ***"
     click.echo(
-        f'{what}. Set this in /etc/taskd/taskd.toml{password}, and start the scheduler:\n[store]\nurl = "{shown}"'
+        f"{outcome}. Set this in /etc/taskd/taskd.toml{password}, and start the scheduler:\n[store]\nurl = "
+        f'"{redacted_url}"'
     )
 
 

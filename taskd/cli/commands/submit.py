@@ -12,24 +12,24 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from taskd.cli.arrays import array_of, grid_array
-from taskd.cli.files import has_unread_input, hint_at_missing
+from taskd.cli.arrays import array_from_options, grid_array
+from taskd.cli.files import has_unread_input, warn_about_missing_files
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.output import clean, note, plural, print_json, short, warn
-from taskd.cli.parameters import DOCUMENT, PAIR, count, without_conflicts
-from taskd.cli.prepared_work import PreparedWork
+from taskd.cli.output import note, plural, print_json, sanitize, short, warn
+from taskd.cli.parameters import DOCUMENT, PAIR, integer_type, reject_conflicting_pairs
+from taskd.cli.prepared_submission import PreparedSubmission
 from taskd.cli.session import Session, pass_session
-from taskd.cli.work import (
-    WorkOptions,
-    encode,
-    json_of,
-    lists_of,
-    objects_in,
-    prepare,
-    refusal,
+from taskd.cli.submission import (
+    SubmissionOptions,
+    encode_batches,
+    encode_json,
+    encode_task,
+    prepare_submission,
+    read_json_objects,
     task_options,
     to_option,
-    with_whole_ids,
+    to_usage_error,
+    with_resolved_dependencies,
 )
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -37,7 +37,7 @@ from taskd.client.draft import HttpField, TaskDraft
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
-from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, ENTRIES_MAX
+from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, ARRAY_TASKS_MAX
 
 if TYPE_CHECKING:
     from taskd.client.files.fetched_files import FetchedFiles
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 RETRY_TIMEOUT_S = 10.0
 
 
-_WORK = (
+_SUBMISSION_OPTIONS = (
     click.argument("command", nargs=-1, metavar="[--] [CMD]..."),
     click.option("--shell", metavar="LINE", help="Run a shell line, with pipes, variables or &&."),
     click.option("--type", "task_type", metavar="TYPE", help="Call the handler or the service of this type."),
@@ -56,7 +56,9 @@ _WORK = (
     ),
     click.option("--http", "url", metavar="URL", help="Call an HTTP service."),
     click.option("--http-method", metavar="METHOD", help="The HTTP method. Default: POST."),
-    click.option("--http-header", multiple=True, type=PAIR, callback=without_conflicts, help="Add an HTTP header."),
+    click.option(
+        "--http-header", multiple=True, type=PAIR, callback=reject_conflicting_pairs, help="Add an HTTP header."
+    ),
     click.option("--from-json", metavar="FILE", help="Submit many tasks: a JSON list, or one JSON object per line."),
     click.option("--from-toml", metavar="FILE", help="Submit a pipeline from a TOML file."),
     click.option(
@@ -71,13 +73,13 @@ _WORK = (
     click.option("-0", "--null", is_flag=True, help="Split --each-line at NUL characters, for find -print0."),
     click.option(
         "--max-concurrent",
-        type=count(ARRAY_CONCURRENCY_MAX, 1),
+        type=integer_type(ARRAY_CONCURRENCY_MAX, 1),
         metavar="N",
         help="Run at most N tasks of the sweep at the same time.",
     ),
     click.option(
         "--max-failures",
-        type=count(ENTRIES_MAX),
+        type=integer_type(ARRAY_TASKS_MAX),
         metavar="N",
         help="Cancel the remaining tasks if more than N tasks fail.",
     ),
@@ -85,47 +87,49 @@ _WORK = (
 )
 
 
-def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
+def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Decorator that adds the submission options to a Click command, in the form that `read_submission` takes."""
 
     @functools.wraps(function)
-    def command(*args: Any, **given: Any) -> Any:
-        work = WorkOptions._make(given.pop(name) for name in WorkOptions._fields)
-        return function(*args, work=work, **given)
+    def command(*args: Any, **kwargs: Any) -> Any:
+        submission = SubmissionOptions._make(kwargs.pop(name) for name in SubmissionOptions._fields)
+        return function(*args, work=submission, **kwargs)
 
     wrapped: Callable[..., Any] = command
-    for option in reversed(_WORK):
+    for option in reversed(_SUBMISSION_OPTIONS):
         wrapped = option(wrapped)
     return wrapped
 
 
-def read_work(
+def read_submission(
     session: Session,
-    work: WorkOptions,
+    submission: SubmissionOptions,
     options: TaskDraft,
     *,
     to: str = "",
     verb: str = "submit",
     is_scheduled: bool = False,
-) -> PreparedWork:
+) -> PreparedSubmission:
     """Build the submission that the command line specifies. Raises UsageError."""
-    task = with_work(options, work, verb=verb)
-    array = array_of(task, work, is_scheduled=is_scheduled)
+    task = with_command(options, submission, verb=verb)
+    array = array_from_options(task, submission, is_scheduled=is_scheduled)
     task = task._replace(array=array, input=None)  # `prepare` reads --input once for all tasks.
-    if options.input == "-" and work.reads_stdin:
+    if options.input == "-" and submission.reads_stdin:
         raise click.UsageError("standard input can only be read once: specify a file for --input")
-    task = with_whole_ids(session, task)
-    if work.from_toml is not None:
-        tasks, run = _tasks_of_toml(work.from_toml, task, is_scheduled=is_scheduled)
-        steps = prepare(session, tasks, to=to, directory=os.path.dirname(work.from_toml), input_path=options.input)
+    task = with_resolved_dependencies(session, task)
+    if submission.from_toml is not None:
+        tasks, run = _read_toml_tasks(submission.from_toml, task, is_scheduled=is_scheduled)
+        steps = prepare_submission(
+            session, tasks, to=to, directory=os.path.dirname(submission.from_toml), input_path=options.input
+        )
         return steps._replace(is_list=True, names=[str(step.name) for step in tasks], run=run)
-    prepared = prepare(session, [task], to=to, input_path=options.input)
-    if work.from_json is None:
+    prepared = prepare_submission(session, [task], to=to, input_path=options.input)
+    if submission.from_json is None:
         return prepared
-    return prepared._replace(is_list=True, json_tasks=objects_in(work.from_json, '{"argv": ["true"]}'))
+    return prepared._replace(is_list=True, json_tasks=read_json_objects(submission.from_json, '{"argv": ["true"]}'))
 
 
-def _tasks_of_toml(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
+def _read_toml_tasks(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tuple[list[TaskDraft], str]:
     """Read the tasks of a TOML file, and return them with the value of their shared `run` label.
 
     `options` comes from the command line. Its --send and --data paths are added to those of each task.
@@ -135,19 +139,21 @@ def _tasks_of_toml(toml: str, options: TaskDraft, *, is_scheduled: bool) -> tupl
     directory = os.path.dirname(toml)
     # Relative paths would resolve against the file's directory, so make the command-line paths absolute. The part after
     # `/./` is the name on the worker, which therefore stays as the user wrote it.
-    here = os.path.join(os.getcwd(), ".") if directory else ""
+    base_directory = os.path.join(os.getcwd(), ".") if directory else ""
 
-    def joined(own: Sequence[str] | None, typed: Sequence[str] | None) -> Sequence[str] | None:
+    def merge_paths(from_file: Sequence[str] | None, from_command_line: Sequence[str] | None) -> Sequence[str] | None:
         """Return a task's paths from the file, followed by those from the command line."""
-        if typed is None:
-            return own
-        added = [os.path.join(here, path) for path in typed]
-        return added if own is None else [*own, *added]
+        if from_command_line is None:
+            return from_file
+        added = [os.path.join(base_directory, path) for path in from_command_line]
+        return added if from_file is None else [*from_file, *added]
 
     pipeline = read_pipeline(toml, options._replace(send=None, data=None))
     tasks = []
     for step in pipeline.steps:
-        task = step.task._replace(send=joined(step.task.send, options.send), data=joined(step.task.data, options.data))
+        task = step.task._replace(
+            send=merge_paths(step.task.send, options.send), data=merge_paths(step.task.data, options.data)
+        )
         if step.each is not None:
             grid = grid_array(task, step.each, directory, is_scheduled=is_scheduled)
             task = task._replace(array=grid if task.array is None else task.array | grid)
@@ -187,7 +193,7 @@ literally, for example --each "size='64-128','a,b'".
 If several tasks return the same file name, the files go into task-ID/NUMBER.
 With --wait, the exit code is 125 if any other file cannot be written.""",
 )
-@work_options
+@submission_options
 @click.option("--idempotency-key", "key", metavar="TEXT", help="Ignore repeated submissions with this key for a day.")
 @click.option("--wait", is_flag=True, help="Wait for the tasks. For one task, print its output or result.")
 @to_option
@@ -204,25 +210,25 @@ def submit(
     dry_run: bool,
     as_json: bool,
     quiet: bool,
-    work: WorkOptions,
+    work: SubmissionOptions,
     options: TaskDraft,
 ) -> int:
     """Submit tasks to run in the background, and print their IDs."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    prepared = read_work(session, work, options, to=to)
+    prepared = read_submission(session, work, options, to=to)
     if dry_run or not (wait or quiet):
-        hint_at_missing(prepared.missing)
-    _warn_of_unread_input(work, options)
+        warn_about_missing_files(prepared.missing)
+    _warn_if_input_unread(work, options)
     session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, prepared, as_json=as_json)
     if key is not None and prepared.is_list:
         raise click.UsageError("--idempotency-key is for one task; in a file, give each task a unique `id`")
-    accepted = _submit(session, prepared, key)
+    accepted = _submit_all(session, prepared, key)
     if not (as_json or quiet):
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
-        _warn_of_cluster(session, accepted)
+        _warn_about_cluster(session, accepted)
     if wait:
         if not as_json:
             click.echo("\n".join(accepted["ids"]))
@@ -237,54 +243,58 @@ def submit(
     return 0
 
 
-def with_work(
-    task: TaskDraft, work: WorkOptions, *, verb: str, ways: str = "--shell, --type, --http, --from-json"
+def with_command(
+    task: TaskDraft,
+    submission: SubmissionOptions,
+    *,
+    verb: str,
+    alternatives: str = "--shell, --type, --http, --from-json",
 ) -> TaskDraft:
     """Return `task` with the fields that define what it runs. Raises UsageError unless exactly one source is given.
 
     `verb` is the calling command and `alternatives` lists its options; both are used in error messages.
     """
-    _check_one_way(work, verb, ways)
-    _check_words(work.command, verb)
-    params = work.params.value if work.params is not None else None
-    if params is not None and not (work.task_type or work.url):
+    _check_one_source(submission, verb, alternatives)
+    _check_argv(submission.command, verb)
+    params = submission.params.value if submission.params is not None else None
+    if params is not None and not (submission.task_type or submission.url):
         raise click.UsageError("--params requires --type or --http")
-    if (work.http_method or work.http_header) and not work.url:
+    if (submission.http_method or submission.http_header) and not submission.url:
         raise click.UsageError("--http-method and --http-header require --http")
-    if work.command:
-        return task._replace(argv=work.command)
-    if work.shell:
-        return task._replace(shell=work.shell)
-    if work.task_type:
-        return task._replace(type=work.task_type, params=params)
-    if work.url:
-        target = HttpField(url=work.url)
-        if work.http_method:
-            target["method"] = work.http_method.upper()
-        if work.http_header:
-            target["headers"] = dict(work.http_header)
+    if submission.command:
+        return task._replace(argv=submission.command)
+    if submission.shell:
+        return task._replace(shell=submission.shell)
+    if submission.task_type:
+        return task._replace(type=submission.task_type, params=params)
+    if submission.url:
+        target = HttpField(url=submission.url)
+        if submission.http_method:
+            target["method"] = submission.http_method.upper()
+        if submission.http_header:
+            target["headers"] = dict(submission.http_header)
         return task._replace(type="http", http=target, params=params)
     return task  # A file defines what its tasks run.
 
 
-def _check_one_way(work: WorkOptions, verb: str, ways: str) -> None:
+def _check_one_source(submission: SubmissionOptions, verb: str, alternatives: str) -> None:
     """Raise UsageError unless exactly one option, or a command, specifies what to run."""
     values = {
-        "a command": work.command,
-        "--shell": work.shell,
-        "--type": work.task_type,
-        "--http": work.url,
-        "--from-json": work.from_json,
-        "--from-toml": work.from_toml,
+        "a command": submission.command,
+        "--shell": submission.shell,
+        "--type": submission.task_type,
+        "--http": submission.url,
+        "--from-json": submission.from_json,
+        "--from-toml": submission.from_toml,
     }
-    given = [name for name, value in values.items() if value]
-    if not given:
-        raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")
-    if len(given) > 1:
-        raise click.UsageError(f"{' and '.join(given)} cannot be combined: pass only one")
+    specified = [name for name, value in values.items() if value]
+    if not specified:
+        raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {alternatives}")
+    if len(specified) > 1:
+        raise click.UsageError(f"{' and '.join(specified)} cannot be combined: pass only one")
 
 
-def _check_words(command: Sequence[str], verb: str) -> None:
+def _check_argv(command: Sequence[str], verb: str) -> None:
     """Reject a shell line or TOML file given as the program, and warn about taskd options placed after it."""
     if len(command) == 1 and _is_shell_line(command[0]):
         raise click.UsageError(
@@ -292,47 +302,47 @@ def _check_words(command: Sequence[str], verb: str) -> None:
             f"For a shell line, write: --shell {shlex.quote(command[0])}"
         )
     if len(command) == 1 and command[0].endswith(".toml"):
-        reader = "submit" if verb == "run" else verb
+        toml_verb = "submit" if verb == "run" else verb
         raise click.UsageError(
-            f"{command[0]} is not a program. Write: taskd {reader} --from-toml {shlex.quote(command[0])}"
+            f"{command[0]} is not a program. Write: taskd {toml_verb} --from-toml {shlex.quote(command[0])}"
         )
-    if misplaced := [word for word in command if word in ("--cwd", "--wait", "--send", "--fetch")]:
+    if misplaced := [argument for argument in command if argument in ("--cwd", "--wait", "--send", "--fetch")]:
         note(f"{misplaced[0]} was passed to {command[0]}: put taskd's options before the command")
 
 
-def _is_shell_line(word: str) -> bool:
+def _is_shell_line(argument: str) -> bool:
     """Whether an argument is a quoted shell line, as opposed to a program path that contains spaces."""
-    if len(word.split()) <= 1:
+    if len(argument.split()) <= 1:
         return False
-    return "/" not in word and not os.path.isfile(word)
+    return "/" not in argument and not os.path.isfile(argument)
 
 
-def _warn_of_unread_input(work: WorkOptions, options: TaskDraft) -> None:
+def _warn_if_input_unread(submission: SubmissionOptions, options: TaskDraft) -> None:
     """Warn if a file is redirected to standard input, but the task will not get it.
 
     `submit` passes its input on only with `--input -`, because it often runs inside a shell's `while read` loop.
     """
-    if options.input is not None or work.reads_stdin:
+    if options.input is not None or submission.reads_stdin:
         return
-    is_command = bool(work.command or work.shell)
+    is_command = bool(submission.command or submission.shell)
     if is_command and has_unread_input(sys.stdin):
         warn("the task does not get the standard input of this command. To pass it on, add --input -")
 
 
-def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
+def _submit_all(session: Session, prepared: PreparedSubmission, key: str | None) -> Json:
     """Submit all tasks in as few requests as possible. If one is rejected, report how many were already submitted."""
     accepted: Json = {"ids": [], "durability": "replicated", "existing": 0}
-    encode_one = encode if key is None else json_of  # With an idempotency key, the daemon generates the ID.
-    bodies = lists_of(work.documents()) if work.is_list else [encode_one(work.task.to_json())]
+    encode_one = encode_task if key is None else encode_json  # With an idempotency key, the daemon generates the ID.
+    bodies = encode_batches(prepared.documents()) if prepared.is_list else [encode_one(prepared.task.to_json())]
     try:
         for body in bodies:
             try:
-                answer = work.submit(session, endpoints.submit(body, key=key))
+                response = prepared.submit(session, endpoints.submit(body, key=key))
             except ApiError as error:
-                raise refusal(error, len(accepted["ids"]), work.names) from None
-            accepted["ids"] += answer["ids"]
-            accepted["existing"] += answer["existing"]
-            if answer["durability"] == "local":
+                raise to_usage_error(error, len(accepted["ids"]), prepared.names) from None
+            accepted["ids"] += response["ids"]
+            accepted["existing"] += response["existing"]
+            if response["durability"] == "local":
                 accepted["durability"] = "local"
     except BaseException:
         if accepted["ids"]:
@@ -343,38 +353,38 @@ def _submit(session: Session, work: PreparedWork, key: str | None) -> Json:
     return accepted
 
 
-def _warn_of_cluster(session: Session, accepted: Json) -> None:
+def _warn_about_cluster(session: Session, accepted: Json) -> None:
     """Warn if the tasks should be replicated but are not, or if no connected worker can ever run them."""
     task_id = accepted["ids"][0]
     with suppress(TaskdError):  # Best effort: the tasks are already accepted.
-        standbys = session.ask(endpoints.cluster())["replicas"][1:] if accepted["durability"] == "local" else []
+        standbys = session.call(endpoints.cluster())["replicas"][1:] if accepted["durability"] == "local" else []
         if standbys and all(standby["replication"] != "in_sync" for standby in standbys):
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")
-        why = session.ask(endpoints.explain(task_id))
-        if why["reason"] in ("NoHandler", "NoMatchingNode"):
-            warn(f"task {short(task_id)} waits: {clean(why['text'])}; see `taskd explain {short(task_id)}`")
+        explanation = session.call(endpoints.explain(task_id))
+        if explanation["reason"] in ("NoHandler", "NoMatchingNode"):
+            warn(f"task {short(task_id)} waits: {sanitize(explanation['text'])}; see `taskd explain {short(task_id)}`")
 
 
-def _show_plan(session: Session, work: PreparedWork, *, as_json: bool) -> int:
+def _show_plan(session: Session, prepared: PreparedSubmission, *, as_json: bool) -> int:
     """For --dry-run: have the daemon validate the tasks, print what they would run, and return the exit code."""
-    tasks = list(work.documents())
+    tasks = list(prepared.documents())
     try:
-        plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
+        plan = session.call(endpoints.plan(encode_json(tasks, "tasks")))
     except ApiError as error:
-        raise refusal(error, names=work.names) from None
+        raise to_usage_error(error, names=prepared.names) from None
     if as_json:
         print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     elif commands := plan.get("commands"):
         for command in commands:
-            click.echo(clean(command))
+            click.echo(sanitize(command))
         shown = f"; these are the first {len(commands)}" if plan["count"] > len(commands) else ""
         warn(f"{plural(plan['count'], 'task')} would be submitted{shown}")
     else:
         for task, example in zip(plan["tasks"], plan["examples"], strict=True):
             first = f"the first of {example['count']:,} tasks" if example["count"] > 1 else ""
             if comment := ", ".join(filter(None, (task["name"], first))):
-                click.echo(f"# {clean(comment)}")
-            click.echo(clean(example["command"]))
+                click.echo(f"# {sanitize(comment)}")
+            click.echo(sanitize(example["command"]))
         warn(f"{plural(plan['count'], 'task')} would be submitted; --json shows all options")
     return 0
 
@@ -384,7 +394,10 @@ def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")
         tasks = "them" if run else "all your tasks"
-        note(f"wait for {tasks}: taskd wait {_filter(run)}; check their progress: taskd list {_filter(run)}")
+        note(
+            f"wait for {tasks}: taskd wait {_filter_option(run)}; check their progress: "
+            f"taskd list {_filter_option(run)}"
+        )
         return
     for task_id in ids:
         click.echo(task_id)
@@ -392,7 +405,7 @@ def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
         note(f"{'wait for all: taskd wait' if is_array(ids[0]) else 'follow it: taskd logs -f'} {short(ids[0])}")
 
 
-def _filter(run: str) -> str:
+def _filter_option(run: str) -> str:
     """Return the option that selects the submitted tasks in a hint: a TOML file's `run` label, or else the owner."""
     return f"--label run={run}" if run else "--owner me"
 
@@ -400,7 +413,7 @@ def _filter(run: str) -> str:
 def wait_and_print(
     session: Session,
     ids: list[str],
-    work: PreparedWork,
+    prepared: PreparedSubmission,
     *,
     as_json: bool,
     quiet: bool,
@@ -412,20 +425,20 @@ def wait_and_print(
     For a single task, print its result if `has_result`, and otherwise its output. After Ctrl-C the tasks continue, and
     a hint explains how to wait again or cancel them.
     """
-    from taskd.cli.waiting import Waiting
+    from taskd.cli.waiting import TaskWaiter
 
-    run = work.run
-    returned = work.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
-    waiting = Waiting(session, ids, is_quiet=quiet, run=run, returned=returned, retried=retried)
+    run = prepared.run
+    fetched = prepared.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
+    waiting = TaskWaiter(session, ids, is_quiet=quiet, run=run, fetched=fetched, retried=retried)
     try:
         waiting.run()
     except KeyboardInterrupt:
-        _print_how_to_continue(ids, run, returned)
+        _print_how_to_continue(ids, run, fetched)
         raise
     if not quiet:
         failed = [result for result in waiting.results.values() if result.state == "failed"]
         if failed:
-            work.explain_failure(failed[0].reason)
+            prepared.explain_failure(failed[0].reason)
     if as_json:
         waiting.print_json()
     elif quiet or len(ids) > 1 or is_array(ids[0]):
@@ -441,13 +454,13 @@ def wait_and_print(
     return waiting.exit_code
 
 
-def _print_how_to_continue(ids: list[str], run: str, returned: FetchedFiles | None) -> None:
+def _print_how_to_continue(ids: list[str], run: str, fetched: FetchedFiles | None) -> None:
     """After Ctrl-C: print that the tasks continue, and how to wait for them, fetch their files or cancel them."""
-    which = short(ids[0]) if len(ids) == 1 else _filter(run)
+    selector = short(ids[0]) if len(ids) == 1 else _filter_option(run)
     selects_only_these_tasks = len(ids) == 1 or bool(run)
     purpose = "wait again" if selects_only_these_tasks else "wait for all your tasks"
-    later = f"{purpose}: taskd wait {which}"
-    if len(ids) == 1 and returned is not None:
-        later = f"later: {returned.fetch_command(which)}"
-    stop = f"; or: taskd cancel {which}" if selects_only_these_tasks else ""
-    warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {later}{stop}")
+    continue_hint = f"{purpose}: taskd wait {selector}"
+    if len(ids) == 1 and fetched is not None:
+        continue_hint = f"later: {fetched.fetch_command(selector)}"
+    cancel_hint = f"; or: taskd cancel {selector}" if selects_only_these_tasks else ""
+    warn(f"{'it continues' if len(ids) == 1 else 'they continue'}; {continue_hint}{cancel_hint}")

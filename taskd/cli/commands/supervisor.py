@@ -42,7 +42,7 @@ def supervisor(user: str, submitters: str, directory: str, allow_user: str, proc
     import pwd
 
     from taskd.errors import ConfigError
-    from taskd.worker.supervisor.main import SupervisorSettings, become
+    from taskd.worker.supervisor.main import SupervisorSettings, exec_supervisor
 
     if os.geteuid() != 0:
         raise ConfigError("the supervisor must run as root, because it starts tasks as other users")
@@ -58,4 +58,4 @@ def supervisor(user: str, submitters: str, directory: str, allow_user: str, proc
         processes_max=processes_max,
         socket=os.path.abspath(path) if path else "",
     )
-    become(settings)  # Replaces this process.
+    exec_supervisor(settings)  # Replaces this process.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from taskd.cli.output import instant_text, note, print_lines, print_table, warn
+from taskd.cli.output import instant_text, note, print_json_lines, print_table, warn
 from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
     from taskd.api.server.tokens import Role, TokenFile
     from taskd.config.settings import Config
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
-def _load_settings(ctx: click.Context, param: click.Parameter, given: str | None) -> Config:
+def _load_settings(ctx: click.Context, param: click.Parameter, path: str | None) -> Config:
     """Callback for --config: load the settings from the given file, or from the default one."""
     from taskd.config.settings import load
 
-    return load(given)
+    return load(path)
 
 
-_config = click.option(
+_config_option = click.option(
     "--config",
     "settings",
     metavar="F",
@@ -68,7 +68,7 @@ Example:
 @click.option(
     "--output", metavar="F", type=click.Path(dir_okay=False), help="Write the access file here, readable only by you."
 )
-@_config
+@_config_option
 def create(
     name: str,
     user: str | None,
@@ -87,18 +87,20 @@ def create(
     if expires == 0:
         raise click.UsageError("--expires 0 would never be valid. For a token that never expires, omit --expires")
     user = user or name
-    for what, text in (("a token's name", name), ("a user's name", user)):
-        if not _NAME.fullmatch(text):
-            raise click.UsageError(f"{what} is up to 63 letters, digits, dots, hyphens, underscores and @: {text!r}")
-    url = (url or _url(settings)).rstrip("/")
+    for description, text in (("a token's name", name), ("a user's name", user)):
+        if not _NAME_PATTERN.fullmatch(text):
+            raise click.UsageError(
+                f"{description} is up to 63 letters, digits, dots, hyphens, underscores and @: {text!r}"
+            )
+    url = (url or _default_url(settings)).rstrip("/")
     if not re.fullmatch(r"https://[^\s/\"\\]+", url):
         raise click.UsageError(f"a URL looks like https://head.lan:7711, not {url!r}")
     if output is not None and Path(output).exists():
         raise ConfigError(f"{output} already exists: choose another name")
 
-    fingerprint = _fingerprint(settings)
+    fingerprint = _certificate_fingerprint(settings)
     now_utc = time.time()
-    secret = _tokens(settings).make(name, user, role, now_utc, now_utc + expires if expires else 0.0)
+    secret = _token_file(settings).create(name, user, role, now_utc, now_utc + expires if expires else 0.0)
     lines = [f'url = "{url}"', f'token = "{secret}"']
     if fingerprint:
         lines.append(f'fingerprint = "{fingerprint}"')
@@ -109,7 +111,7 @@ def create(
         try:
             save_private(Path(output), "\n".join(lines), force=False)
         except ConfigError:
-            _tokens(settings).revoke(name)
+            _token_file(settings).revoke(name)
             raise
         click.echo(output)
     _warn_if_unusable(settings)
@@ -133,18 +135,18 @@ def _warn_if_unusable(settings: Config) -> None:
 
 @token.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
-@_config
+@_config_option
 def list_tokens(as_json: bool, settings: Config) -> None:
     """List the tokens of this machine's daemon."""
     now_utc = time.time()
-    tokens = _tokens(settings).load()
+    tokens = _token_file(settings).load()
     if as_json:
-        print_lines(
+        print_json_lines(
             {
                 "name": token.name,
                 "user": token.user,
                 "role": token.role,
-                "made": token.made_utc,
+                "made": token.created_utc,
                 "expires": token.expires_utc or None,
                 "has_expired": token.has_expired(now_utc),
             }
@@ -153,29 +155,29 @@ def list_tokens(as_json: bool, settings: Config) -> None:
         return
     rows = []
     for token in tokens:
-        end = instant_text(token.expires_utc, now_utc) if token.expires_utc else "never"
-        end += " (has expired)" if token.has_expired(now_utc) else ""
-        rows.append([token.name, token.user, token.role, instant_text(token.made_utc, now_utc), end])
+        expiry = instant_text(token.expires_utc, now_utc) if token.expires_utc else "never"
+        expiry += " (has expired)" if token.has_expired(now_utc) else ""
+        rows.append([token.name, token.user, token.role, instant_text(token.created_utc, now_utc), expiry])
     print_table(["NAME", "USER", "ROLE", "MADE", "EXPIRES"], rows)
 
 
 @token.command("revoke")
 @click.argument("name")
-@_config
+@_config_option
 def revoke(name: str, settings: Config) -> None:
     """Revoke a token immediately."""
-    _tokens(settings).revoke(name)
+    _token_file(settings).revoke(name)
     click.echo(f"revoked {name}")
 
 
-def _tokens(settings: Config) -> TokenFile:
+def _token_file(settings: Config) -> TokenFile:
     from taskd.api.server.tokens import TokenFile
     from taskd.config.settings import tokens_path
 
     return TokenFile(tokens_path(settings))
 
 
-def _url(settings: Config) -> str:
+def _default_url(settings: Config) -> str:
     """Return the daemon's URL for other machines, as far as the settings determine it."""
     import socket
 
@@ -185,15 +187,15 @@ def _url(settings: Config) -> str:
     return f"https://{host or socket.gethostname()}:{port}"
 
 
-def _fingerprint(settings: Config) -> str:
+def _certificate_fingerprint(settings: Config) -> str:
     """Return the fingerprint that clients use to pin this node's self-signed certificate, creating it if missing.
 
     Empty if the settings specify a certificate: clients then verify it against their certificate authorities.
     """
-    from taskd.api.server.https import fingerprint_of, own_certificate
+    from taskd.api.server.https import certificate_fingerprint, ensure_self_signed_certificate
     from taskd.config.settings import key_path
 
     if settings.api.certificate:
         return ""
-    certificate, _ = own_certificate(key_path(settings).parent)
-    return fingerprint_of(certificate)
+    certificate, _ = ensure_self_signed_certificate(key_path(settings).parent)
+    return certificate_fingerprint(certificate)

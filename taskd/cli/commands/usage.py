@@ -9,24 +9,24 @@ import click
 from msgspec.structs import astuple
 
 from taskd.cli.csv_output import print_csv
-from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapped
-from taskd.cli.parameters import Parsed
+from taskd.cli.output import plural, print_json, print_table, sanitize, warn, wrap_for_terminal
+from taskd.cli.parameters import ParsedType
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.schema.usage import UsageReport, UsageRow
-from taskd.util.formats.values import format_instant, past_instant_utc
+from taskd.util.formats.values import format_instant, parse_past_time_utc
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
 
 
-def _past_time(text: str) -> str:
+def _parse_past_time(text: str) -> str:
     """Convert the value of --since or --until to the text that the API takes. Raises ValueError."""
-    text = endpoints.past_time_text(text)
-    past_instant_utc(text, time.time())  # Only validates the text.
+    text = endpoints.format_past_time(text)
+    parse_past_time_utc(text, time.time())  # Only validates the text.
     return text
 
 
-PAST_TIME = Parsed("time", _past_time)
+PAST_TIME = ParsedType("time", _parse_past_time)
 
 
 @click.command(
@@ -68,13 +68,13 @@ def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: b
         _print_table(report)
     sys.stdout.flush()
     for warning in report.warnings:
-        warn(clean(warning))
+        warn(sanitize(warning))
 
 
 def _print_csv(report: UsageReport) -> None:
     """Print the report as CSV. The first column, `name`, is titled after the grouping: user, queue or machine."""
     print_csv([[report.by, *UsageRow.__struct_fields__[1:]]])
-    print_csv([clean(row.name), *astuple(row)[1:]] for row in report.rows)
+    print_csv([sanitize(row.name), *astuple(row)[1:]] for row in report.rows)
 
 
 def _print_table(report: UsageReport) -> None:
@@ -86,36 +86,36 @@ def _print_table(report: UsageReport) -> None:
     rows = [*report.rows, total] if len(report.rows) > 1 else report.rows
     heading = report.by.upper()
     click.echo(period)
-    print_table([heading, *HEADINGS], [_cells(row) for row in rows], flexible=[heading], optional=["ATTEMPTS"])
+    print_table([heading, *HEADINGS], [_row_cells(row) for row in rows], flexible=[heading], optional=["ATTEMPTS"])
     if total.cpu_unknown_attempts or total.memory_unknown_attempts:
         text = (
             f"* Of {plural(total.attempts, 'attempt')}, CPU time is unknown for {total.cpu_unknown_attempts:,} "
             f"and memory for {total.memory_unknown_attempts:,}. Only commands that have exited are measured, "
             "and a very small memory peak may be missed."
         )
-        click.echo(wrapped(text, "  "))
+        click.echo(wrap_for_terminal(text, "  "))
 
 
-def _cells(row: UsageRow) -> list[str]:
+def _row_cells(row: UsageRow) -> list[str]:
     return [
-        clean(row.name),
+        sanitize(row.name),
         f"{row.tasks:,}",
         f"{row.attempts:,}",
-        _hours(row.cpu_hours_reserved),
-        _measured_hours(row.cpu_hours_used, row.cpu_unknown_attempts),
-        _hours(row.gpu_hours_reserved),
-        _hours(row.memory_gib_hours_reserved),
-        _measured_hours(row.memory_gib_hours_used, row.memory_unknown_attempts),
+        _hours_text(row.cpu_hours_reserved),
+        _measured_hours_text(row.cpu_hours_used, row.cpu_unknown_attempts),
+        _hours_text(row.gpu_hours_reserved),
+        _hours_text(row.memory_gib_hours_reserved),
+        _measured_hours_text(row.memory_gib_hours_used, row.memory_unknown_attempts),
     ]
 
 
-def _hours(hours: float) -> str:
+def _hours_text(hours: float) -> str:
     if not hours:
         return "0"
     return "<0.01" if hours < 0.01 else f"{hours:,.2f}"
 
 
-def _measured_hours(hours: float | None, unknown_attempts: int) -> str:
+def _measured_hours_text(hours: float | None, unknown_attempts: int) -> str:
     """Format hours, with a footnote mark if some attempts were not measured."""
-    text = "unknown" if hours is None else _hours(hours)
+    text = "unknown" if hours is None else _hours_text(hours)
     return f"{text}*" if unknown_attempts else text

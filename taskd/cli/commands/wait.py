@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from taskd.cli.commands.cancel import ENDED_STATES
+from taskd.cli.commands.cancel import FINISHED_STATES
 from taskd.cli.exit_codes import TIMED_OUT
 from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
-from taskd.cli.selection import filters, ids_argument, selection
+from taskd.cli.selection import build_selector, filter_options, ids_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client.request import Deadline
 
@@ -29,7 +29,7 @@ The exit code is that of the task. For several tasks: 0 if all succeeded, else 1
 A sweep includes its retries, even those submitted during the wait.""",
 )
 @ids_argument
-@filters
+@filter_options
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Stop waiting after this time. The tasks continue.")
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON, one line per task.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; use the exit code.")
@@ -44,24 +44,24 @@ def wait(
     quiet: bool,
 ) -> int:
     """Wait for tasks to finish. Filters select unfinished tasks; --label also selects finished ones."""
-    from taskd.cli.waiting import Waiting
+    from taskd.cli.waiting import TaskWaiter
 
-    selection(ids, filters)  # Only validates that either IDs or filters are given.
+    build_selector(ids, filters)  # Only validates that either IDs or filters are given.
     deadline = Deadline(timeout)
     try:
         if ids or filters.keys() == {"array"}:  # A search would miss unmaterialized array tasks.
-            wanted = session.whole_ids(ids or [_sweep_of(session, filters, deadline)], deadline)
+            task_ids = session.resolve_ids(ids or [_resolve_sweep_id(session, filters, deadline)], deadline)
         else:
-            wanted = _find_ids(session, filters, deadline)
+            task_ids = _find_ids(session, filters, deadline)
     except TimeoutError:
         if not quiet:
             warn("the daemon did not find these tasks in time")
         return TIMED_OUT
-    if not wanted:
+    if not task_ids:
         warn("no tasks match")
         return 1 if "labels" in filters else 0
     run = filters.get("labels", {}).get("run", "")
-    waiting = Waiting(session, wanted, is_quiet=quiet or as_json, run=run)
+    waiting = TaskWaiter(session, task_ids, is_quiet=quiet or as_json, run=run)
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
@@ -73,17 +73,17 @@ def _find_ids(session: Session, filters: dict[str, Any], deadline: Deadline) -> 
     states = ["unfinished"]
     if "labels" in filters:
         # List the states explicitly, because "finished" would also match failed tasks that were retried.
-        states += ENDED_STATES
-    found = session.tasks({"states": states, **filters}, deadline=deadline)
-    ids = [task.id for task in found if task.type != "notify" or "types" in filters]
+        states += FINISHED_STATES
+    matches = session.tasks({"states": states, **filters}, deadline=deadline)
+    ids = [task.id for task in matches if task.type != "notify" or "types" in filters]
     ids.reverse()  # A search lists the newest first.
     return ids
 
 
-def _sweep_of(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
+def _resolve_sweep_id(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
     """Return the ID of the sweep that --in specifies, via one of its tasks, or the --in value if none is found.
 
     A search is needed because for --in, `last` or a name means the newest sweep, even if a single task is newer.
     """
-    entry = next(session.tasks(filters, 1, deadline), None)
-    return entry.sweep if entry is not None and entry.sweep else str(filters["array"])
+    array_task = next(session.tasks(filters, 1, deadline), None)
+    return array_task.sweep if array_task is not None and array_task.sweep else str(filters["array"])

@@ -13,24 +13,24 @@ from functools import partial
 from typing import NamedTuple
 
 from taskd.client.files.parts import LARGE_BYTES, weight_of
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 from taskd.files.archive import HashingWriter, Member, WriteArchive, write
 from taskd.files.tar import NS_PER_S, name_bytes
 
 KNOWN_MAX = 1000
-KNOWN_WITH_ENTRIES_MAX = 50_000  # The limit can grow up to this, to hold the per-task archives of arrays.
+KNOWN_WITH_ARRAYS_MAX = 50_000  # The limit can grow up to this, to hold the per-task archives of arrays.
 # Two changes this close together may get the same timestamp, so the second would go unnoticed. An archive's digest is
 # therefore not cached if it has files newer than this. git calls such files "racily clean".
 RACY_NS = 2 * NS_PER_S
-CHECKED_BYTES = 256 << 20  # Less than this hashes so quickly that a quota rejection can wait until the upload.
+PRECHECK_BYTES_MIN = 256 << 20  # Less than this hashes so quickly that a quota rejection can wait until the upload.
 
-_NAMES = Records("archive-names")  # archive name and size, keyed by the fingerprint of its files
+_NAME_CACHE = RecordCache("archive-names")  # archive name and size, keyed by the fingerprint of its files
 
 
 class KnownArchive(NamedTuple):
     """An archive that has been hashed and can be uploaded."""
 
-    what: str  # for messages
+    description: str  # for messages
     pack: WriteArchive
     size_bytes: int
     fingerprint: str = ""  # its key in the digest cache, if any
@@ -48,49 +48,49 @@ class Archives:
         self.known: dict[str, KnownArchive] = {}  # by name
         self._known_max = KNOWN_MAX
 
-    def expect(self, count: int) -> None:
+    def reserve(self, count: int) -> None:
         """Raise the limit on known archives by `count`, so that a large sweep's are not evicted before upload."""
-        self._known_max = min(self._known_max + count, KNOWN_WITH_ENTRIES_MAX)
+        self._known_max = min(self._known_max + count, KNOWN_WITH_ARRAYS_MAX)
 
-    def check_total(self, least_bytes: int) -> None:
+    def check_total(self, size_bytes_min: int) -> None:
         """Check that the file store would accept this many bytes, before spending time on hashing a task's files."""
-        if least_bytes >= CHECKED_BYTES:
-            self._check_size(least_bytes)
+        if size_bytes_min >= PRECHECK_BYTES_MIN:
+            self._check_size(size_bytes_min)
 
-    def name(self, what: str, pack: WriteArchive) -> str:
+    def add(self, description: str, pack: WriteArchive) -> str:
         """Hash the archive that `pack` writes, add it to `known`, and return its name (digest)."""
         hasher = HashingWriter()
         pack(hasher)
-        return self._add(hasher.name, KnownArchive(what, pack, hasher.bytes))
+        return self._insert(hasher.name, KnownArchive(description, pack, hasher.bytes))
 
-    def name_files(self, what: str, members: Sequence[Member]) -> str:
+    def add_files(self, description: str, members: Sequence[Member]) -> str:
         """Add an archive of these files to `known`, and return its name (digest).
 
         The digests of large archives are cached on disk, so that unchanged files are not reread on every submission.
         """
         pack = partial(write, members)
         if weight_of(members) < LARGE_BYTES:
-            return self.name(what, pack)
+            return self.add(description, pack)
         fingerprint = _fingerprint(members)
-        if remembered := _NAMES.recall(fingerprint):
-            name, size_bytes = remembered
-            return self._add(name, KnownArchive(what, pack, size_bytes, fingerprint))
+        if cached := _NAME_CACHE.get(fingerprint):
+            name, size_bytes = cached
+            return self._insert(name, KnownArchive(description, pack, size_bytes, fingerprint))
         changed_ns = max(max(member.modified_ns, member.changed_ns) for member in members)
         is_safe_to_cache = abs(time.time_ns() - changed_ns) > RACY_NS
-        name = self.name(what, pack)
+        name = self.add(description, pack)
         if is_safe_to_cache:
-            _NAMES.remember({fingerprint: [name, self.known[name].size_bytes]})
+            _NAME_CACHE.put({fingerprint: [name, self.known[name].size_bytes]})
         return name
 
-    def name_again(self, name: str) -> str:
+    def rehash(self, name: str) -> str:
         """Hash a known archive's files again and return its current name. Invalidates a stale cached name."""
         archive = self.known[name]
-        new = self.name(archive.what, archive.pack)
-        if new != name and archive.fingerprint:
-            _NAMES.remember({archive.fingerprint: None})
-        return new
+        new_name = self.add(archive.description, archive.pack)
+        if new_name != name and archive.fingerprint:
+            _NAME_CACHE.put({archive.fingerprint: None})
+        return new_name
 
-    def _add(self, name: str, archive: KnownArchive) -> str:
+    def _insert(self, name: str, archive: KnownArchive) -> str:
         """Store an archive as the most recent one, evict the oldest if there are too many, and return `name`."""
         self.known.pop(name, None)
         self.known[name] = archive

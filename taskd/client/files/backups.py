@@ -45,7 +45,7 @@ class FetchBackups:
         """Move a file or symlink into the backup. On failure, raise OSError and leave the file in place."""
         base = self._base_for(path)
         if base not in self._directories:
-            self._directories[base] = _create(_top_in(base), self._name)
+            self._directories[base] = _create_fetch_directory(_backup_root_in(base), self._name)
         parts = [_PARENT if part == ".." else part for part in PurePath(os.path.relpath(path, base)).parts]
         target = os.path.join(self._directories[base], *parts)
         while os.path.lexists(target):
@@ -63,87 +63,87 @@ class FetchBackups:
             base = os.path.join(base, part)
         return base
 
-    def trim_earlier(self) -> None:
+    def trim_old(self) -> None:
         """Delete earlier fetches' backups older than AGE_S_MAX, then their largest files until within BYTES_MAX."""
         for base in {self._root, *self._directories}:
             with suppress(OSError):  # There are no backups, or a concurrent fetch is trimming them.
-                top = _top_in(base)
-                if _is_own(top):
-                    self._trim(Path(top))
+                backup_root = _backup_root_in(base)
+                if _is_owned_by_user(backup_root):
+                    self._trim(Path(backup_root))
 
-    def _trim(self, top: Path) -> None:
-        earlier: dict[Path, int] = {}
-        for directory, created_utc in _fetch_directories(top):
+    def _trim(self, backup_root: Path) -> None:
+        old_sizes: dict[Path, int] = {}
+        for directory, created_utc in _fetch_directories(backup_root):
             if time.time() - created_utc > AGE_S_MAX:
                 shutil.rmtree(directory, ignore_errors=True)
             elif directory.name != self._name:
-                earlier |= _file_sizes(directory)
-        for path in _beyond_limit(earlier):
+                old_sizes |= _file_sizes(directory)
+        for path in _files_over_limit(old_sizes):
             path.unlink()
-            del earlier[path]
+            del old_sizes[path]
             with suppress(OSError):
                 os.removedirs(path.parent)  # Stops at `backup_root`, which contains a .gitignore.
 
-    def is_short_lived(self) -> bool:
+    def will_be_trimmed(self) -> bool:
         """Whether the next fetch will delete some of these backups."""
-        for own in map(Path, self.directories):
+        for fetch_directory in map(Path, self.directories):
             with suppress(OSError):  # A concurrent fetch is trimming them.
                 sizes: dict[Path, int] = {}
-                for directory, created_utc in _fetch_directories(own.parent):
+                for directory, created_utc in _fetch_directories(fetch_directory.parent):
                     if time.time() - created_utc <= AGE_S_MAX:
                         sizes |= _file_sizes(directory)
-                if any(path.is_relative_to(own) for path in _beyond_limit(sizes)):
+                if any(path.is_relative_to(fetch_directory) for path in _files_over_limit(sizes)):
                     return True
         return False
 
 
-def _top_in(base: str) -> str:
+def _backup_root_in(base: str) -> str:
     """Return the directory in `base` that holds this user's backups. Raises OSError.
 
     Another user's directory is never used, because its owner could redirect a move or deletion through a symlink.
     """
-    top = os.path.join(base, BACKUP_NAME)
-    if not IS_WINDOWS and os.path.lexists(top) and not _is_own(top):
-        return f"{top}-{os.geteuid()}"
-    return top
+    backup_root = os.path.join(base, BACKUP_NAME)
+    if not IS_WINDOWS and os.path.lexists(backup_root) and not _is_owned_by_user(backup_root):
+        return f"{backup_root}-{os.geteuid()}"
+    return backup_root
 
 
-def _is_own(path: str) -> bool:
+def _is_owned_by_user(path: str) -> bool:
     """Whether this user owns the path. Raises OSError, including when it is a symlink owned by this user."""
     status = os.lstat(path)
-    if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_user(os.path.dirname(path)):
+    if not IS_WINDOWS and status.st_uid != os.geteuid() and status.st_uid != _mapped_uid(os.path.dirname(path)):
         return False
     if os.path.islink(path):
         raise NotADirectoryError(None, "cannot write backups through a symlink: remove it", path)
     return True
 
 
-def _mapped_user(directory: str) -> int:
+def _mapped_uid(directory: str) -> int:
     """Return the UID that owns this user's new files, which is a different one on file systems such as CIFS and FAT."""
     with tempfile.TemporaryFile(dir=directory) as probe:
         return os.fstat(probe.fileno()).st_uid
 
 
-def _create(top: str, name: str) -> str:
+def _create_fetch_directory(backup_root: str, name: str) -> str:
     """Create the directory for the backups of one fetch, and return its path. Raises OSError."""
     with suppress(FileExistsError):
-        os.mkdir(top, 0o755)
-    if not _is_own(top):
-        raise PermissionError(None, "the backup directory belongs to another user", top)
-    with suppress(FileExistsError), open(os.path.join(top, ".gitignore"), "x") as file:
+        os.mkdir(backup_root, 0o755)
+    if not _is_owned_by_user(backup_root):
+        raise PermissionError(None, "the backup directory belongs to another user", backup_root)
+    with suppress(FileExistsError), open(os.path.join(backup_root, ".gitignore"), "x") as file:
         file.write("*\n")
-    directory = os.path.join(top, name)
+    directory = os.path.join(backup_root, name)
     os.mkdir(directory, 0o700)  # The files may come from private subdirectories.
     return directory
 
 
-def _fetch_directories(top: Path) -> Iterator[tuple[Path, float]]:
+def _fetch_directories(backup_root: Path) -> Iterator[tuple[Path, float]]:
     """Yield each fetch's backup directory with its creation time."""
-    for directory in top.iterdir():
-        found = _FETCH_NAME.fullmatch(directory.name)
-        if found and not directory.is_symlink():
+    for directory in backup_root.iterdir():
+        match = _FETCH_NAME.fullmatch(directory.name)
+        if match and not directory.is_symlink():
             with suppress(ValueError):
-                yield directory, calendar.timegm(time.strptime(found[1], _TIME_FORMAT))
+                yield directory, calendar.timegm(time.strptime(match[1], _TIME_FORMAT))
 
 
 def _file_sizes(directory: Path) -> dict[Path, int]:
@@ -151,13 +151,13 @@ def _file_sizes(directory: Path) -> dict[Path, int]:
     return {path: max(path.lstat().st_size, FILE_BYTES_MIN) for path in paths}
 
 
-def _beyond_limit(sizes: dict[Path, int]) -> list[Path]:
+def _files_over_limit(sizes: dict[Path, int]) -> list[Path]:
     """Return the files to delete so that the rest fit in BYTES_MAX: largest first, then oldest first."""
     excess_bytes = sum(sizes.values()) - BYTES_MAX
-    chosen = []
+    to_delete = []
     for path in sorted(sizes, key=lambda path: (-sizes[path], path)):
         if excess_bytes <= 0:
             break
-        chosen.append(path)
+        to_delete.append(path)
         excess_bytes -= sizes[path]
-    return chosen
+    return to_delete

@@ -24,9 +24,9 @@ def prefetch_results(api: Transport, progress: Json) -> None:
     """Start downloading the archive that a progress report references, if any, without waiting for it."""
     if not progress.get("archive") or api.is_remote:
         return
-    call = HttpRequest("POST", f"/v1/files/{quote(progress['archive'])}?{PREFETCH_QUERY}", timeout_s=REQUEST_S_MAX)
+    request = HttpRequest("POST", f"/v1/files/{quote(progress['archive'])}?{PREFETCH_QUERY}", timeout_s=REQUEST_S_MAX)
     with suppress(TaskdError, OSError), Transport(files_socket(api.path)) as transport:
-        transport.request(call)
+        transport.request(request)
 
 
 def prefetch_in_background(api: Transport, task_id: str) -> None:

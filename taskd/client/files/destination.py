@@ -18,18 +18,18 @@ from functools import cache, partial
 from pathlib import PurePosixPath
 from typing import BinaryIO, NamedTuple
 
-from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.files import records
 from taskd.client.files.backups import FetchBackups
-from taskd.client.files.fetch_directory import directory_for, fixed_part, valid_names
-from taskd.client.files.overwrite import FileAction, LocalFile, WhyAside, decide
-from taskd.client.files.stale_files import matching_files, named_directories
-from taskd.client.windows import IS_WINDOWS, folded, why_invalid
+from taskd.client.files.fetch_directory import directory_for, fixed_prefix, valid_names
+from taskd.client.files.overwrite import ConflictReason, FileAction, LocalFile, decide_action
+from taskd.client.files.stale_files import literal_prefixes, matching_files
+from taskd.client.responses import Result
+from taskd.client.windows import IS_WINDOWS, fold_path, invalid_name_reason
 from taskd.files.archive import BACKUP_NAME, READ_BYTES, read_headers, read_members
 from taskd.files.manifest import read_manifest
-from taskd.files.patterns import ANY_DIRECTORIES, for_any_entry, matches, split_parents
-from taskd.files.results import State, result_name, state_of
+from taskd.files.patterns import ANY_DIRECTORIES, generalize_placeholders, matches, split_parents
+from taskd.files.results import State, file_state, result_name
 from taskd.files.tar import PERMISSIONS, Header
 from taskd.files.writing import replace_file, update_metadata
 from taskd.util.formats.placeholders import Placeholders, item_placeholders
@@ -45,14 +45,14 @@ class Destination(NamedTuple):
     start: str | None = "."
     force: bool = False
     submitted_ns: int = 0  # for tasks without a local record; 0 if unknown
-    protects_since_ns: int = 0  # Later changes are conflicts, even if they precede the latest retry.
+    protect_since_ns: int = 0  # Later changes are conflicts, even if they precede the latest retry.
     selection: str = ""  # the `taskd fetch` arguments that select these files; empty if all are selected
 
     @staticmethod
-    def joined(several: Sequence[Destination]) -> Destination:
+    def merge(destinations: Sequence[Destination]) -> Destination:
         """Merge the destinations of tasks whose files go to the same directory."""
-        patterns = dict.fromkeys(pattern for one in several for pattern in one.patterns)
-        return several[0]._replace(patterns=list(patterns))
+        patterns = dict.fromkeys(pattern for destination in destinations for pattern in destination.patterns)
+        return destinations[0]._replace(patterns=list(patterns))
 
 
 class IncomingArchive:
@@ -65,10 +65,13 @@ class IncomingArchive:
         self.directory = directory_for(destination.to, result)
         start = destination.start
         self.is_at_start = start is not None and os.path.abspath(destination.to) == os.path.abspath(start)
-        generalized = [_generalized(pattern, result) for pattern in destination.patterns]
+        generalized = [_generalize_pattern(pattern, result) for pattern in destination.patterns]
         # The names that the task may write: the user's patterns, plus variants with wildcards for placeholders.
-        self.allowed = [*destination.patterns, *(wider for pattern in generalized for wider in for_any_entry(pattern))]
-        self._has_items = any("{}" in pattern for pattern in generalized)
+        self.allowed = [
+            *destination.patterns,
+            *(wider for pattern in generalized for wider in generalize_placeholders(pattern)),
+        ]
+        self._has_placeholders = any("{}" in pattern for pattern in generalized)
         self.directory_modes: dict[str, int] = {}  # by name
         self.files: dict[str, Header] = {}  # the files that are safe to write, by destination path
         self.identical: dict[str, os.stat_result] = {}  # local files that already have the member's content
@@ -76,7 +79,7 @@ class IncomingArchive:
             member.name = result_name(member.name)
             if member.is_directory:
                 self.directory_modes[member.name] = member.mode
-            elif self.is_wanted(member) and not self.why_unsafe(member):
+            elif self.is_requested(member) and not self.unsafe_reason(member):
                 path = self.path_of(member.name)
                 self.files[path] = member
                 if (status := _status_if_identical(path, member, file)) is not None:
@@ -86,46 +89,46 @@ class IncomingArchive:
         """Whether the local file has the member's content and mtime, as it does after an earlier fetch."""
         return path in self.identical and self.identical[path].st_mtime_ns == self.files[path].modified_ns
 
-    def is_wanted(self, member: Header) -> bool:
+    def is_requested(self, member: Header) -> bool:
         """Whether this member matches the user's patterns.
 
         Wildcards do not match hidden names, but a placeholder may have produced one. So if the patterns have
         placeholders, hidden files also count as requested. They are later diverted to the conflict directory.
         """
-        is_hidden_item = self._has_items and member.is_file and "/." in f"/{member.name}"
+        is_hidden_item = self._has_placeholders and member.is_file and "/." in f"/{member.name}"
         return bool(member.name) and (is_hidden_item or matches(member.name, self.allowed))
 
-    def why_unsafe(self, member: Header, aside: str = "") -> str:
+    def unsafe_reason(self, member: Header, conflict_dir: str = "") -> str:
         """Return the reason why a member must not be written, or "" if it is safe.
 
         Call this before any access to its path: for some names, even a stat makes Windows connect to another computer.
         """
         if member.is_link:  # Workers send the content instead. A symlink could redirect the next task's files.
             return "it is a link"
-        if any(folded(part).startswith(BACKUP_NAME) for part in member.name.split("/")):
+        if any(fold_path(part).startswith(BACKUP_NAME) for part in member.name.split("/")):
             return f"{BACKUP_NAME} is reserved for backups"
-        return why_invalid(*self._rest_and_base(member.name, aside)) if IS_WINDOWS else ""
+        return invalid_name_reason(*self._split_name(member.name, conflict_dir)) if IS_WINDOWS else ""
 
-    def path_of(self, name: str, aside: str = "") -> str:
+    def path_of(self, name: str, conflict_dir: str = "") -> str:
         """Return the local path for an archive name: its destination, or its path under `conflict_dir` if given."""
-        rest, base = self._rest_and_base(name, aside)
+        rest, base = self._split_name(name, conflict_dir)
         return os.path.join(base, *rest.split("/"))
 
-    def make_directories(self, name: str, aside: str) -> None:
+    def make_directories(self, name: str, conflict_dir: str) -> None:
         """Create the archive's directories leading up to `name`. Existing directories keep their permissions."""
         for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
             if ancestor in self.directory_modes:
                 permissions = self.directory_modes[ancestor] & PERMISSIONS | stat.S_IRWXU
-                os.makedirs(self.path_of(ancestor, aside), permissions, exist_ok=True)
+                os.makedirs(self.path_of(ancestor, conflict_dir), permissions, exist_ok=True)
 
-    def _rest_and_base(self, name: str, aside: str) -> tuple[str, str]:
+    def _split_name(self, name: str, conflict_dir: str) -> tuple[str, str]:
         """Split a name into the part after any leading `..` and the local directory that this part is relative to.
 
         Leading `..` components are followed only from the directory in which the user specified the patterns.
         """
         parents, rest = split_parents(name)
-        if aside:
-            return rest, aside
+        if conflict_dir:
+            return rest, conflict_dir
         if self.is_at_start:
             steps_up = [".."] * parents
             return rest, os.path.join(self.directory, *steps_up)
@@ -137,8 +140,8 @@ class WrittenFile(NamedTuple):
 
     task_id: str
     name: str  # in the archive
-    why_aside: WhyAside | None
-    task: str  # as shown to the user
+    conflict_reason: ConflictReason | None
+    short_task_id: str  # as shown to the user
 
 
 class DestinationWriter:
@@ -155,29 +158,29 @@ class DestinationWriter:
         self.replaced: list[str] = []  # paths of the user's files that were replaced
         self.removed: list[str] = []  # paths of the user's files that the task deleted
         self.missing: list[str] = []  # paths of sent files that are missing from a fetched directory
-        self.backups = FetchBackups(fixed_part(destination.to))
-        self.refusal = ""  # message about the last file that could not be written anywhere
+        self.backups = FetchBackups(fixed_prefix(destination.to))
+        self.rejection = ""  # message about the last file that could not be written anywhere
         self._destination = destination
         self._is_resumable = resumes
         self._task_id = task_id
-        self._new_directories: dict[tuple[str, str], str] = {}  # by (parent directory, task)
+        self._conflict_directories: dict[tuple[str, str], str] = {}  # by (parent directory, task)
         self._written_states: set[State] = set()
         self._touched_inodes: set[int] = set()  # This writer changed their ctime, which their hard links share.
-        self._record_of = cache(records.recall_one)
+        self._record_of = cache(records.load_one)
         self._fetch_history = records.FetchHistory()
         self._overlaid: dict[str, tuple[IncomingArchive, str]] = {}  # directories with replaced files, and their names
         self._unchanged_paths: set[str] = set()  # sent files that are also part of the results
         self._unrecorded_files: dict[str, os.stat_result] = {}  # files from the current archive, by path
         self._paths_by_folded_path: dict[str, str] = {}  # each written path, by its `folded` form
 
-    def write(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
+    def write(self, archive: IncomingArchive, file: BinaryIO, conflicts: Mapping[str, ConflictReason]) -> None:
         """Write an archive's requested members. `conflicts` maps paths that other tasks may also write to a reason."""
         try:
-            self._write_members(archive, file, apart)
+            self._write_members(archive, file, conflicts)
         finally:
             self._record_fetched(archive.result)
 
-    def sets_all_aside(self, result: Result) -> bool:
+    def diverts_all(self, result: Result) -> bool:
         """Whether all of a task's files go to the conflict directory, because its attempt failed or was stopped.
 
         Such files may be incomplete and must not be mistaken for results. `force` and `resume` disable this.
@@ -195,9 +198,11 @@ class DestinationWriter:
                     continue
                 with suppress(OSError):
                     status = os.stat(path)
-                    fetched = self._fetch_history.of(path, status.st_size, status.st_mtime_ns)
-                    is_of_sweep = archive.result.index is not None and fetched and fetched.submitted_ns == submitted_ns
-                    if not is_of_sweep and state_of(status) not in self._written_states:
+                    fetched = self._fetch_history.lookup(path, status.st_size, status.st_mtime_ns)
+                    is_from_same_sweep = (
+                        archive.result.index is not None and fetched and fetched.submitted_ns == submitted_ns
+                    )
+                    if not is_from_same_sweep and file_state(status) not in self._written_states:
                         yield path
 
     def _submission_times_ns(self, result: Result) -> tuple[int, int]:
@@ -214,46 +219,52 @@ class DestinationWriter:
             records.add_fetched(submitted_ns, self._unrecorded_files)
             self._unrecorded_files.clear()
 
-    def _write_members(self, archive: IncomingArchive, file: BinaryIO, apart: Mapping[str, WhyAside]) -> None:
+    def _write_members(self, archive: IncomingArchive, file: BinaryIO, conflicts: Mapping[str, ConflictReason]) -> None:
         """Write each requested member to its destination, or to the conflict directory.
 
         The paths in `conflicts` are always diverted.
         """
         directories: set[str] = set()  # names that are real directories in the archive
         overwritten: set[str] = set()  # parent directories of the names that already existed locally
-        why_all_aside = None
-        if self.sets_all_aside(archive.result):
-            why_all_aside = WhyAside.NOT_SUCCEEDED
-        elif len(apart) == len(archive.files):  # Every file is diverted, so divert the directories too.
-            why_all_aside = next(iter(apart.values()), None)
-        if archive.result.is_success and archive.result.index is None and why_all_aside is None:
+        divert_all_reason = None
+        if self.diverts_all(archive.result):
+            divert_all_reason = ConflictReason.NOT_SUCCEEDED
+        elif len(conflicts) == len(archive.files):  # Every file is diverted, so divert the directories too.
+            divert_all_reason = next(iter(conflicts.values()), None)
+        if archive.result.is_success and archive.result.index is None and divert_all_reason is None:
             self._remove_deleted(archive)
         for member, content in read_members(file):
             member.name = result_name(member.name)
             if member.is_directory:
                 directories.add(member.name)
-            if not archive.is_wanted(member) or self._note_refusal(member, archive.why_unsafe(member)):
+            if not archive.is_requested(member) or self._record_rejection(member, archive.unsafe_reason(member)):
                 continue
             path = archive.path_of(member.name)
-            obstacle = _obstacle_to(member, archive, directories)
-            guard = why_all_aside or apart.get(path) or self._guard(member, archive, obstacle)
-            is_in_the_way = obstacle or not member.is_directory
-            local = self._local_file(obstacle or member.name, archive) if is_in_the_way and guard is None else None
-            action = decide(guard, local, force=self._destination.force)
-            if obstacle and isinstance(action, FileAction):
-                self._displace(archive.path_of(obstacle))
+            blocker = _find_blocker(member, archive, directories)
+            conflict_reason = (
+                divert_all_reason or conflicts.get(path) or self._conflict_reason(member, archive, blocker)
+            )
+            may_be_blocked = blocker or not member.is_directory
+            local = (
+                self._local_file(blocker or member.name, archive)
+                if may_be_blocked and conflict_reason is None
+                else None
+            )
+            action = decide_action(conflict_reason, local, force=self._destination.force)
+            if blocker and isinstance(action, FileAction):
+                self._clear_path(archive.path_of(blocker))
             elif action is FileAction.REPLACE or (action is FileAction.SKIP and not archive.was_fetched(path)):
                 overwritten.add(posixpath.dirname(member.name))
             self._write_member(member, content, archive, action)
-        self._note_overlaid(archive, overwritten)
-        if why_all_aside is None:
-            self._note_missing(archive)
+        self._record_overlaid(archive, overwritten)
+        if divert_all_reason is None:
+            self._record_missing(archive)
 
     def _remove_deleted(self, archive: IncomingArchive) -> None:
         """Move sent files that the task deleted into the backup, if they are unchanged locally."""
         for file in sorted(archive.manifest.deleted, key=lambda file: file.result_name, reverse=True):
             member = Header(file.name, stat.S_IFDIR if file.is_directory else stat.S_IFREG)
-            if archive.why_unsafe(member) or self._guard_of_patterns(member, archive) is not None:
+            if archive.unsafe_reason(member) or self._pattern_conflict_reason(member, archive) is not None:
                 continue
             parents = list(PurePosixPath(file.name).parents)[:-1]
             if any(os.path.islink(archive.path_of(str(parent))) for parent in parents):
@@ -262,67 +273,67 @@ class DestinationWriter:
             if file.is_directory:
                 with suppress(OSError):  # The directory is not empty.
                     os.rmdir(path)
-            elif _is_file_with(path, file.size, file.modified_ns):
+            elif _has_size_and_mtime(path, file.size, file.modified_ns):
                 local = self._local_file(member.name, archive)
-                if decide(None, local, force=self._destination.force) is FileAction.REPLACE:
+                if decide_action(None, local, force=self._destination.force) is FileAction.REPLACE:
                     self._back_up(path)
                     self.removed.append(path)
 
-    def _note_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
+    def _record_overlaid(self, archive: IncomingArchive, overwritten: Collection[str]) -> None:
         """Record, for `stale_files`, the directories in the patterns that contain an `overwritten` directory."""
         if not overwritten:
             return
         self._unchanged_paths.update(archive.path_of(file.name) for file in archive.manifest.unchanged_files())
-        for directory in named_directories(archive.allowed):
+        for directory in literal_prefixes(archive.allowed):
             if any(f"{name}/".startswith(f"{directory}/") for name in overwritten):
                 self._overlaid.setdefault(archive.path_of(directory), (archive, directory))
 
-    def _note_missing(self, archive: IncomingArchive) -> None:
+    def _record_missing(self, archive: IncomingArchive) -> None:
         """Record unchanged sent files that are missing from a fetched directory, as happens with `--to`."""
         if not archive.manifest.unchanged:
             return
-        directories = [f"{directory}/" for directory in named_directories(archive.allowed)]
+        directories = [f"{directory}/" for directory in literal_prefixes(archive.allowed)]
         fetched = tuple(name for name in directories if any(it.name.startswith(name) for it in archive.files.values()))
         for file in archive.manifest.unchanged_files():
             is_expected = file.name.startswith(fetched) and not posixpath.basename(file.name).startswith(".git")
-            if is_expected and not archive.why_unsafe(Header(file.name, stat.S_IFREG)):
+            if is_expected and not archive.unsafe_reason(Header(file.name, stat.S_IFREG)):
                 path = archive.path_of(file.name)
                 if not os.path.lexists(path):
                     self.missing.append(path)
 
-    def take_back(self, archive: IncomingArchive, paths: Collection[str]) -> None:
+    def move_to_conflict_dir(self, archive: IncomingArchive, paths: Collection[str]) -> None:
         """Move a task's already written files to its conflict directory, because a later task has the same names."""
         for path in paths:
             written = self.written.get(path)
             if written is None or written.task_id != archive.result.id or not os.path.isfile(path):
                 continue
-            aside = self._aside_directory(archive)
-            new = archive.path_of(written.name, aside)
-            if not os.path.lexists(new):
-                archive.make_directories(written.name, aside)
-                os.makedirs(os.path.dirname(new), exist_ok=True)
-                shutil.move(path, new)
-                self._unrecorded_files[new] = os.stat(new)
+            conflict_dir = self._conflict_directory(archive)
+            new_path = archive.path_of(written.name, conflict_dir)
+            if not os.path.lexists(new_path):
+                archive.make_directories(written.name, conflict_dir)
+                os.makedirs(os.path.dirname(new_path), exist_ok=True)
+                shutil.move(path, new_path)
+                self._unrecorded_files[new_path] = os.stat(new_path)
                 self._record_fetched(archive.result)
-                self.written[new] = self.written.pop(path)._replace(why_aside=WhyAside.SAME_NAME)
+                self.written[new_path] = self.written.pop(path)._replace(conflict_reason=ConflictReason.SAME_NAME)
 
-    def _guard(self, member: Header, archive: IncomingArchive, obstacle: str) -> WhyAside | None:
+    def _conflict_reason(self, member: Header, archive: IncomingArchive, blocker: str) -> ConflictReason | None:
         """Return why a member must be diverted regardless of the local file's state, or None.
 
         `blocker` is the result of `_find_blocker`.
         """
-        if (why := self._guard_of_patterns(member, archive)) is not None:
-            return why
-        path = archive.path_of(obstacle or member.name)
-        if not obstacle and (member.is_directory or not os.path.lexists(path)):
+        if (reason := self._pattern_conflict_reason(member, archive)) is not None:
+            return reason
+        path = archive.path_of(blocker or member.name)
+        if not blocker and (member.is_directory or not os.path.lexists(path)):
             return None
-        is_irreplaceable = not matches(obstacle, archive.allowed) if obstacle else os.path.isdir(path)
-        return WhyAside.OCCUPIED if is_irreplaceable or self._has_other_file(path, member, archive) else None
+        is_irreplaceable = not matches(blocker, archive.allowed) if blocker else os.path.isdir(path)
+        return ConflictReason.OCCUPIED if is_irreplaceable or self._has_other_file(path, member, archive) else None
 
-    def _guard_of_patterns(self, member: Header, archive: IncomingArchive) -> WhyAside | None:
+    def _pattern_conflict_reason(self, member: Header, archive: IncomingArchive) -> ConflictReason | None:
         if self._destination.start is None and not self._destination.force:
-            return WhyAside.NOT_TYPED
-        return None if matches(member.name, archive.allowed) else WhyAside.HIDDEN
+            return ConflictReason.NOT_REQUESTED
+        return None if matches(member.name, archive.allowed) else ConflictReason.HIDDEN
 
     def _local_file(self, name: str, archive: IncomingArchive) -> LocalFile | None:
         """Describe the local file or symlink for this archive name, or return None if there is none."""
@@ -330,16 +341,16 @@ class DestinationWriter:
         if not os.path.lexists(path):
             return None
         status = os.stat(path) if os.path.isfile(path) else os.lstat(path)
-        if state_of(status) in self._written_states:
+        if file_state(status) in self._written_states:
             return None  # This writer just wrote this same file, possibly under another name through a link.
-        if path in archive.identical and state_of(archive.identical[path]) == state_of(status):
+        if path in archive.identical and file_state(archive.identical[path]) == file_state(status):
             return LocalFile(is_identical=True, is_changed=False, is_from_task=False)
         submitted_ns, latest_ns = self._submission_times_ns(archive.result)
-        latest_ns = min(filter(None, [latest_ns, self._destination.protects_since_ns]), default=0)
+        latest_ns = min(filter(None, [latest_ns, self._destination.protect_since_ns]), default=0)
         # Unlike the mtime, the ctime also shows that an older file was moved or copied here.
         changed_ns = status.st_mtime_ns if IS_WINDOWS else status.st_ctime_ns
         is_changed = 0 < latest_ns < changed_ns and status.st_ino not in self._touched_inodes
-        fetched = self._fetch_history.of(path, status.st_size, status.st_mtime_ns) if is_changed else None
+        fetched = self._fetch_history.lookup(path, status.st_size, status.st_mtime_ns) if is_changed else None
         if fetched is None:
             return LocalFile(is_identical=False, is_changed=is_changed, is_from_task=False)
         return LocalFile(
@@ -348,11 +359,11 @@ class DestinationWriter:
             is_from_task=fetched.submitted_ns == submitted_ns,
         )
 
-    def _displace(self, path: str) -> None:
+    def _clear_path(self, path: str) -> None:
         """Move the file at `path` into the backup, or delete it if this writer created it."""
         if not os.path.lexists(path):
             return
-        if state_of(os.lstat(path)) in self._written_states:
+        if file_state(os.lstat(path)) in self._written_states:
             os.unlink(path)
         else:
             self._back_up(path)
@@ -367,51 +378,51 @@ class DestinationWriter:
 
         Paths are also compared in `folded` form, because a file system may treat A.txt and a.txt as one file.
         """
-        spelling = self._paths_by_folded_path.get(folded(path), path)
-        other = self.written.get(spelling)
+        written_path = self._paths_by_folded_path.get(fold_path(path), path)
+        other = self.written.get(written_path)
         is_other = other is not None and (other.task_id, other.name) != (archive.result.id, member.name)
-        return is_other and _is_same_file(spelling, path)
+        return is_other and _is_same_file(written_path, path)
 
     def _write_member(
-        self, member: Header, content: Iterator[bytes], archive: IncomingArchive, action: FileAction | WhyAside
+        self, member: Header, content: Iterator[bytes], archive: IncomingArchive, action: FileAction | ConflictReason
     ) -> None:
         """Apply `action` to one member, and record the written file."""
-        why = action if isinstance(action, WhyAside) else None
-        aside = self._aside_directory(archive) if why else ""
-        path = archive.path_of(member.name, aside)
-        if aside:
+        reason = action if isinstance(action, ConflictReason) else None
+        conflict_dir = self._conflict_directory(archive) if reason else ""
+        path = archive.path_of(member.name, conflict_dir)
+        if conflict_dir:
             clash = (
                 "another file has the same name: fetch it separately"
                 if self._has_other_file(path, member, archive)
                 else ""
             )
-            if self._note_refusal(member, clash or archive.why_unsafe(member, aside)):
+            if self._record_rejection(member, clash or archive.unsafe_reason(member, conflict_dir)):
                 return
-        archive.make_directories(member.name, aside)
+        archive.make_directories(member.name, conflict_dir)
         if member.is_file:
             if action is FileAction.SKIP:
                 self._touched_inodes.add(os.lstat(path).st_ino)
                 update_metadata(path, member)
             else:
-                replace_file(path, member, content, before_replace=partial(self._displace, path))
-            self.written[path] = WrittenFile(archive.result.id, member.name, why, self._short_id_of(archive.result))
+                replace_file(path, member, content, before_replace=partial(self._clear_path, path))
+            self.written[path] = WrittenFile(archive.result.id, member.name, reason, self._short_id_of(archive.result))
             status = os.stat(path)
             if action is not FileAction.SKIP:
-                self._written_states.add(state_of(status))
+                self._written_states.add(file_state(status))
             self._unrecorded_files[path] = status
-            self._paths_by_folded_path[folded(path)] = path
+            self._paths_by_folded_path[fold_path(path)] = path
 
-    def _note_refusal(self, member: Header, why: str) -> bool:
+    def _record_rejection(self, member: Header, reason: str) -> bool:
         """Record that the member is skipped, unless `reason` is empty. Return whether it is skipped."""
-        if why:
-            self.refusal = f"{member.name} was not written, because {why}"
-        return bool(why)
+        if reason:
+            self.rejection = f"{member.name} was not written, because {reason}"
+        return bool(reason)
 
     def _short_id_of(self, result: Result) -> str:
         """Return the ID used in messages and in task-ID: this writer's, or else the array's or the task's."""
         return short_id(self._task_id or result.array or result.id)
 
-    def _aside_directory(self, archive: IncomingArchive) -> str:
+    def _conflict_directory(self, archive: IncomingArchive) -> str:
         """Return the directory for conflicting files: task-ID, or task-ID/INDEX for an array task.
 
         The first call creates task-ID, or task-ID-2 and so on if that exists. An existing directory is never reused,
@@ -419,14 +430,14 @@ class DestinationWriter:
         """
         task = re.sub(r"[^0-9a-z]", "", self._short_id_of(archive.result))  # The ID comes from the daemon.
         key = archive.directory, task
-        if key not in self._new_directories:
+        if key not in self._conflict_directories:
             first = os.path.join(archive.directory, f"task-{task}")
             for path in itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2))):
                 with suppress(FileExistsError):
                     os.mkdir(path)
                     break
-            self._new_directories[key] = path
-        task_directory = self._new_directories[key]
+            self._conflict_directories[key] = path
+        task_directory = self._conflict_directories[key]
         return (
             task_directory if archive.result.index is None else os.path.join(task_directory, str(archive.result.index))
         )
@@ -438,12 +449,12 @@ def _status_if_identical(path: str, member: Header, content: BinaryIO) -> os.sta
         status = os.stat(path)
         if stat.S_ISREG(status.st_mode) and status.st_size == member.size:
             with open(path, "rb") as file:
-                if all(part == content.read(len(part)) for part in iter(lambda: file.read(READ_BYTES), b"")):
+                if all(block == content.read(len(block)) for block in iter(lambda: file.read(READ_BYTES), b"")):
                     return status
     return None
 
 
-def _is_file_with(path: str, size: int, modified_ns: int) -> bool:
+def _has_size_and_mtime(path: str, size: int, modified_ns: int) -> bool:
     try:
         status = os.lstat(path)
     except OSError:
@@ -451,7 +462,7 @@ def _is_file_with(path: str, size: int, modified_ns: int) -> bool:
     return stat.S_ISREG(status.st_mode) and (status.st_size, status.st_mtime_ns) == (size, modified_ns)
 
 
-def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:
+def _find_blocker(member: Header, archive: IncomingArchive, directories: Collection[str]) -> str:
     """Return the name of a local file or symlink that is where the member needs a directory, or "".
 
     A symlink to a directory is followed, unless the archive has a real directory of that name (one of `directories`).
@@ -468,7 +479,7 @@ def _obstacle_to(member: Header, archive: IncomingArchive, directories: Collecti
     return ""
 
 
-def _generalized(pattern: str, result: Result) -> str:
+def _generalize_pattern(pattern: str, result: Result) -> str:
     """Replace placeholders such as `{lr}` and `{.stem}` in a pattern by `{}`, which stands for any value.
 
     The real values are not filled in: they come from the daemon, which must not choose which files are overwritten.

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from taskd.client.answers import Result
+from taskd.client.responses import Result
 from taskd.errors import InvalidRequest
 from taskd.util.formats.placeholders import NAME_PATTERN, PARTS, Placeholders
 
@@ -24,20 +24,20 @@ def directory_for(template: str, result: Result) -> str:
     _check_placeholders(template, names)
     if result.index is None:
         return template.replace("{#}", result.id)
-    return _filled(template, Placeholders(names), result.parameters, result.index)
+    return _fill_template(template, Placeholders(names), result.parameters, result.index)
 
 
-def check_values(template: str, names: Sequence[str], entries: Iterable[tuple[int, Sequence[str]]]) -> None:
+def check_values(template: str, names: Sequence[str], tasks: Iterable[tuple[int, Sequence[str]]]) -> None:
     """Raise the InvalidRequest that `directory_for` would, before a sweep runs. `tasks` yields (index, values)."""
     placeholders = Placeholders(names)
     if placeholders.names_in(template):
-        for number, values in entries:
-            _filled(template, placeholders, dict(zip(names, values, strict=True)), number)
+        for index, values in tasks:
+            _fill_template(template, placeholders, dict(zip(names, values, strict=True)), index)
 
 
-def _filled(template: str, placeholders: Placeholders, values: Mapping[str, str], number: int) -> str:
+def _fill_template(template: str, placeholders: Placeholders, values: Mapping[str, str], index: int) -> str:
     """Return one array task's directory. Raises InvalidRequest if its values make the path unsafe."""
-    directory = placeholders.fill(template, values, number, _checked_value)
+    directory = placeholders.fill(template, values, index, _validate_value)
     has_new_parent = directory.split("/").count("..") > template.split("/").count("..")
     if has_new_parent or _count_hidden(directory) > _count_hidden(template):
         raise InvalidRequest(f"--to {template} would become {directory}: use {{#}}")
@@ -52,7 +52,7 @@ def _count_hidden(path: str) -> int:
     return sum(component.startswith(".") and component != "." for component in path.split("/"))
 
 
-def fixed_part(template: str) -> str:
+def fixed_prefix(template: str) -> str:
     """Return the directory common to all tasks: the part of `--to` before its first placeholder."""
     return template if "{" not in template else os.path.dirname(template.partition("{")[0]) or "."
 
@@ -64,7 +64,7 @@ def check_template(template: str, names: Sequence[str] | None) -> None:
     """
     if names is not None:
         _check_placeholders(template, names)
-    existing = os.path.abspath(fixed_part(template))
+    existing = os.path.abspath(fixed_prefix(template))
     while not os.path.lexists(existing) and existing != os.path.dirname(existing):
         existing = os.path.dirname(existing)
     if not (os.path.isdir(existing) and os.access(existing, os.W_OK)):
@@ -73,10 +73,10 @@ def check_template(template: str, names: Sequence[str] | None) -> None:
 
 def _check_placeholders(template: str, names: Sequence[str]) -> None:
     """Raise InvalidRequest if the template has a placeholder that these parameters cannot fill."""
-    for word in _PLACEHOLDER.findall(template):
-        if not Placeholders(names).names_in(f"{{{word}}}"):
+    for placeholder in _PLACEHOLDER.findall(template):
+        if not Placeholders(names).names_in(f"{{{placeholder}}}"):
             known = ", ".join(f"{{{name}}}" for name in ("#", *names))
-            raise InvalidRequest(f"--to {template}: unknown placeholder {{{word}}}; choose from: {known}")
+            raise InvalidRequest(f"--to {template}: unknown placeholder {{{placeholder}}}; choose from: {known}")
 
 
 def valid_names(names: Iterable[str]) -> list[str]:
@@ -84,7 +84,7 @@ def valid_names(names: Iterable[str]) -> list[str]:
     return [name for name in names if re.fullmatch(NAME_PATTERN, name)]
 
 
-def _checked_value(value: str) -> str:
+def _validate_value(value: str) -> str:
     """Return a value that came from the daemon. Raises InvalidRequest if it could escape the --to directory."""
     components = [component for component in value.split("/") if component != "."]
     has_hidden_or_parent = any(component.startswith(".") for component in components)

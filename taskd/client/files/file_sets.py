@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from taskd.errors import InvalidRequest
-from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, NAMES_MAX, OURS, Member, leads_out
+from taskd.files.archive import BACKUP_NAME, DEPTH_MAX, MEMBERS_MAX, RESERVED_PREFIX, Member, link_may_escape
 
 if TYPE_CHECKING:
     from taskd.client.files.ignore_rules import IgnoreRules
 
 # Conflict directories created by destination.py. The ID must contain a letter: task-20260101 belongs to the user.
-_RESULTS = re.compile(r"task-(?![0-9]{8})[0-9a-f]{8}(-[0-9]+)?")
+_CONFLICT_DIRECTORY = re.compile(r"task-(?![0-9]{8})[0-9a-f]{8}(-[0-9]+)?")
 
 
 class Source(NamedTuple):
@@ -35,12 +35,12 @@ class FileSet:
         root: The project root, or else the user's directory. A source inside it keeps its relative path.
     """
 
-    def __init__(self, without: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
+    def __init__(self, excluded_names: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
         self.members: dict[str, Member] = {}  # by name in the task's directory
         self.sources: list[list[Member]] = []  # the same members, grouped by source
         self.has_directory = False  # whether one of the sources is a directory
-        self.left_out: list[str] = []  # Directory names end with a slash.
-        self._excluded_names = without
+        self.ignored_names: list[str] = []  # Directory names end with a slash.
+        self._excluded_names = excluded_names
         self._is_filtered = is_filtered
         self._root = root and os.path.join(os.path.realpath(root), "")
 
@@ -49,18 +49,18 @@ class FileSet:
         """The members that are not directories."""
         return [member for member in self.members.values() if not stat.S_ISDIR(member.mode)]
 
-    def add(self, source: Source, named: Collection[str] = ()) -> None:
+    def add(self, source: Source, nested_names: Collection[str] = ()) -> None:
         """Add a file, or a directory with its contents. The source itself is added even if it is ignored or a symlink.
 
         `nested_names` are other sources inside this one. They are skipped, because they are added separately.
         """
         path = os.path.realpath(source.path, strict=True)
-        top = _member(source.name, path, os.lstat(path))
-        if not (top.is_file or top.is_directory):
+        source_member = _make_member(source.name, path, os.lstat(path))
+        if not (source_member.is_file or source_member.is_directory):
             raise InvalidRequest(f"{source.path} is neither a file nor a directory")
         self.sources.append([])
-        self._add_member(top)
-        if not top.is_directory:
+        self._add_member(source_member)
+        if not source_member.is_directory:
             return
         self.has_directory = True
         rules = None
@@ -68,13 +68,13 @@ class FileSet:
             # Imported lazily, so that single files and data do not pay for loading pathspec.
             from taskd.client.files.ignore_rules import IgnoreRules  # noqa: PLC0415
 
-            rules = IgnoreRules.above(path, is_named=bool(source.name))
-        self._add_contents(top, f"{source.name}/".lstrip("/"), rules, {*named, *self._excluded_names})
+            rules = IgnoreRules.for_source(path, is_explicit=bool(source.name))
+        self._add_contents(source_member, f"{source.name}/".lstrip("/"), rules, {*nested_names, *self._excluded_names})
 
     def add_empty(self, directory: Source) -> None:
         """Add a directory without its contents. Locally, it may be a symlink."""
         self.sources.append([])
-        self._add_member(_member(directory.name, directory.path, os.stat(directory.path)))
+        self._add_member(_make_member(directory.name, directory.path, os.stat(directory.path)))
 
     def _add_contents(
         self, directory: Member, source_prefix: str, rules: IgnoreRules | None, skipped: Collection[str]
@@ -90,7 +90,7 @@ class FileSet:
         parent = os.path.join(directory.path, "")
         for basename in sorted(os.listdir(parent)):
             try:
-                member = _member(prefix + basename, parent + basename, os.lstat(parent + basename))
+                member = _make_member(prefix + basename, parent + basename, os.lstat(parent + basename))
             except FileNotFoundError:
                 continue  # The file was removed concurrently.
             kind = stat.S_IFMT(member.mode)
@@ -101,10 +101,12 @@ class FileSet:
             if rules is not None:
                 if is_never_sent(member.path, may_be_directory=kind != stat.S_IFREG):
                     continue
-                if _RESULTS.fullmatch(basename) or rules.exclude(basename, is_directory=member.is_directory):
-                    self.left_out.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
+                if _CONFLICT_DIRECTORY.fullmatch(basename) or rules.is_excluded(
+                    basename, is_directory=member.is_directory
+                ):
+                    self.ignored_names.append(member.name + ("/" if kind == stat.S_IFDIR else ""))
                     continue
-            if kind == stat.S_IFLNK and leads_out(member.name.removeprefix(source_prefix), member.target):
+            if kind == stat.S_IFLNK and link_may_escape(member.name.removeprefix(source_prefix), member.target):
                 advice = self._advice_for_link(member)
                 raise InvalidRequest(f"{member.path!r} is a symlink that points outside the directory: {advice}")
             self._add_member(member)
@@ -130,41 +132,47 @@ class FileSet:
         if other is member:
             self.sources[-1].append(member)
         elif other.path != member.path:
-            text = f"{other.path} and {member.path} are both {member.name!r}"
-            raise InvalidRequest(f"{text}: rename one, or send their directories")
-        if len(self.members) > NAMES_MAX:
-            raise InvalidRequest(f"there are more than {NAMES_MAX:,} files: pack them into one, or use a shared disk")
+            message = f"{other.path} and {member.path} are both {member.name!r}"
+            raise InvalidRequest(f"{message}: rename one, or send their directories")
+        if len(self.members) > MEMBERS_MAX:
+            raise InvalidRequest(f"there are more than {MEMBERS_MAX:,} files: pack them into one, or use a shared disk")
 
 
-def _member(name: str, path: str, status: os.stat_result) -> Member:
+def _make_member(name: str, path: str, status: os.stat_result) -> Member:
     if not stat.S_ISDIR(status.st_mode):
-        return Member.of(name, path, status)
+        return Member.from_stat(name, path, status)
     # Omit a directory's mtime, because files that are not sent change it too.
     return Member(name, stat.S_IFDIR | 0o755 if sys.platform == "win32" else status.st_mode, path=path)
 
 
-def collect(sources: Collection[Source], without: Collection[str] = (), root: str = "") -> FileSet:
+def collect(sources: Collection[Source], excluded_names: Collection[str] = (), root: str = "") -> FileSet:
     """Collect the files of these sources. A source inside another one is sent even if the outer one excludes it."""
-    found = FileSet(without, root=root)
+    file_set = FileSet(excluded_names, root=root)
     for source in sources:
-        inner = {other.name for other in sources if _is_at_its_place_in(other, source)}
-        found.add(source, inner)
-    return found
+        inner = {other.name for other in sources if _is_nested_in(other, source)}
+        file_set.add(source, inner)
+    return file_set
 
 
-def _is_at_its_place_in(inner: Source, outer: Source) -> bool:
+def _is_nested_in(inner: Source, outer: Source) -> bool:
     """Whether `inner` is inside `outer`, at the same relative path locally and in the task's directory."""
     prefix = f"{outer.name}/".lstrip("/")
-    place = os.path.join(outer.path, inner.name.removeprefix(prefix))
-    return inner != outer and inner.name.startswith(prefix) and os.path.realpath(place) == os.path.realpath(inner.path)
+    expected_path = os.path.join(outer.path, inner.name.removeprefix(prefix))
+    return (
+        inner != outer
+        and inner.name.startswith(prefix)
+        and os.path.realpath(expected_path) == os.path.realpath(inner.path)
+    )
 
 
 def is_never_sent(path: str, *, may_be_directory: bool = True) -> bool:
     """Whether a file or directory is useless on another machine: git metadata, a cache, or an environment."""
     name = os.path.basename(path)
-    if name in (".git", "__pycache__") or name.startswith(OURS):
+    if name in (".git", "__pycache__") or name.startswith(RESERVED_PREFIX):
         return True
-    return may_be_directory and any(os.path.exists(os.path.join(path, mark)) for mark in ("pyvenv.cfg", "conda-meta"))
+    return may_be_directory and any(
+        os.path.exists(os.path.join(path, marker)) for marker in ("pyvenv.cfg", "conda-meta")
+    )
 
 
 def size_of(members: Iterable[Member]) -> int:

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple
 from pathspec import GitIgnoreSpec
 
 from taskd.client.project.discovery import directories_upwards
-from taskd.client.windows import folded
+from taskd.client.windows import fold_path
 from taskd.errors import InvalidRequest
-from taskd.files.patterns import with_ranges_for_classes
+from taskd.files.patterns import expand_character_classes
 
-OWN_FILE_NAME = ".taskdignore"
-GIT_FILE_NAME = ".gitignore"
-GIT_S_MAX = 120.0  # Git hangs forever if a .gitignore is a pipe.
+TASKDIGNORE_NAME = ".taskdignore"
+GITIGNORE_NAME = ".gitignore"
+GIT_TIMEOUT_S = 120.0  # Git hangs forever if a .gitignore is a pipe.
 # Paths are checked with one of these impossible file names appended: see `_to_exact_match_rule`.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
@@ -33,7 +33,7 @@ _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files o
 # Repository config must not be able to make git run a program. `ls-files` would run the configured fsmonitor, and the
 # command that fetches missing objects.
 _GIT_OPTIONS = ("-c", "core.fsmonitor=")
-_GIT_VARIABLES = {"GIT_ALLOW_PROTOCOL": "none"}
+_GIT_ENV = {"GIT_ALLOW_PROTOCOL": "none"}
 _OTHER_REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")  # Git sets these for its hooks.
 
 
@@ -41,7 +41,7 @@ class IgnoreRules(NamedTuple):
     """The exclusion rules for one directory."""
 
     git_patterns: _Patterns
-    own_patterns: _Patterns
+    taskd_patterns: _Patterns
     # The tree of names that git listed: each name maps to a similar mapping of its children.
     listed: Mapping[str, Any]
     lists_all: bool = False  # whether `listed` has all files that git does not ignore, or only tracked ones
@@ -49,7 +49,7 @@ class IgnoreRules(NamedTuple):
     ignores_case: bool = False  # Git may list a file with a different case or Unicode normalization than the disk.
 
     @classmethod
-    def above(cls, directory: str, *, is_named: bool, lists_untracked: bool = True) -> IgnoreRules:
+    def for_source(cls, directory: str, *, is_explicit: bool, lists_untracked: bool = True) -> IgnoreRules:
         """Build the rules for a directory that is sent, from its own ignore files and those of its parents.
 
         Parents are included up to the root of the git repository, together with git's global rules. Without a
@@ -62,22 +62,22 @@ class IgnoreRules(NamedTuple):
         """
         path = PurePath(directory)
         no_rules = cls(_Patterns(), _Patterns(), {})
-        if repository := _repository_of(path):
+        if repository := _find_repository(path):
             root = repository
             rules = no_rules._replace(
-                git_patterns=_Patterns().with_files([_global_file(), str(root / ".git/info/exclude")])
+                git_patterns=_Patterns().with_files([_global_ignore_file(), str(root / ".git/info/exclude")])
             )
         else:
-            root = _first_with(OWN_FILE_NAME, reversed(directories_upwards(Path(path)))) or path
+            root = _first_containing(TASKDIGNORE_NAME, reversed(directories_upwards(Path(path)))) or path
             rules = no_rules
         is_ignored = False  # whether .gitignore or .taskdignore excludes this directory or a parent
         for name in path.relative_to(root).parts:
             rules = rules._with_patterns_of(str(root))
-            is_excluded = rules.exclude(name, is_directory=True)
-            is_ignored = is_ignored or is_excluded or bool(rules.git_patterns.decide(name, is_directory=True))
-            rules = no_rules if is_excluded else rules._inherited_by(name)
+            is_directory_excluded = rules.is_excluded(name, is_directory=True)
+            is_ignored = is_ignored or is_directory_excluded or bool(rules.git_patterns.decide(name, is_directory=True))
+            rules = no_rules if is_directory_excluded else rules._inherited_by(name)
             root /= name
-        if is_named and rules.exclude(_ANY_NAME, is_directory=False):
+        if is_explicit and rules.is_excluded(_ANY_NAME, is_directory=False):
             is_ignored = True
             rules = no_rules
         if repository is not None:
@@ -92,12 +92,12 @@ class IgnoreRules(NamedTuple):
             rules = rules._with_git_listing(directory, lists_all=not rules.git_patterns.levels)
         return rules._with_patterns_of(directory)
 
-    def exclude(self, name: str, *, is_directory: bool) -> bool:
+    def is_excluded(self, name: str, *, is_directory: bool) -> bool:
         """Whether a name in the directory is excluded."""
         is_listed = self._key_of(name) in self.listed
         if self.is_ignored and not is_listed:
             return True  # As in git, `!` cannot re-include a file in an ignored directory.
-        if (decision := self.own_patterns.decide(name, is_directory=is_directory)) is not None:
+        if (decision := self.taskd_patterns.decide(name, is_directory=is_directory)) is not None:
             return decision
         if is_listed:
             return False
@@ -108,12 +108,12 @@ class IgnoreRules(NamedTuple):
     def _inherited_by(self, name: str) -> IgnoreRules:
         """Return the rules that the subdirectory `name` inherits, before its own ignore files are read."""
         is_ignored = self.is_ignored or bool(self.git_patterns.decide(name, is_directory=True))
-        is_sent_anyway = is_ignored and self.own_patterns.decide(name, is_directory=True) is False
+        is_sent_anyway = is_ignored and self.taskd_patterns.decide(name, is_directory=True) is False
         listed = self.listed.get(self._key_of(name))
         is_submodule = listed == {}  # Git lists it as if it were a file.
         return self._replace(
             git_patterns=self.git_patterns.inside(name),
-            own_patterns=self.own_patterns.inside(name),
+            taskd_patterns=self.taskd_patterns.inside(name),
             listed=listed or {},
             lists_all=self.lists_all and not (is_sent_anyway or is_submodule),
             is_ignored=is_ignored and not is_sent_anyway,
@@ -121,13 +121,13 @@ class IgnoreRules(NamedTuple):
 
     def _key_of(self, name: str) -> str:
         """Normalize a name for lookup in `listed`."""
-        return folded(name) if self.ignores_case else name
+        return fold_path(name) if self.ignores_case else name
 
     def _with_patterns_of(self, directory: str) -> IgnoreRules:
         """Return these rules plus the patterns in the directory's .gitignore and .taskdignore."""
         return self._replace(
-            git_patterns=self.git_patterns.with_files([os.path.join(directory, GIT_FILE_NAME)]),
-            own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
+            git_patterns=self.git_patterns.with_files([os.path.join(directory, GITIGNORE_NAME)]),
+            taskd_patterns=self.taskd_patterns.with_files([os.path.join(directory, TASKDIGNORE_NAME)]),
         )
 
     def _with_git_listing(self, directory: str, *, lists_all: bool) -> IgnoreRules:
@@ -139,7 +139,7 @@ class IgnoreRules(NamedTuple):
         options = ["--cached", "--others", "--exclude-standard"] if lists_all else []
         paths = _git("-C", directory, "ls-files", "-z", *options)
         ignores_case = sys.platform != "linux" or "true" in _git("-C", directory, "config", "--bool", "core.ignoreCase")
-        for path in (folded(paths) if ignores_case else paths).split("\0"):
+        for path in (fold_path(paths) if ignores_case else paths).split("\0"):
             subtree = listed
             for name in path.split("/"):
                 if name not in ("", "."):  # Inside a submodule that is not checked out, git lists only "./".
@@ -158,7 +158,7 @@ class _Patterns(NamedTuple):
         lines: list[str] = []
         for path in filter(os.path.isfile, paths):
             with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
-                lines += filter(None, map(_for_the_path_itself, file.read().splitlines()))
+                lines += filter(None, map(_to_exact_match_rule, file.read().splitlines()))
         return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
     def inside(self, name: str) -> _Patterns:
@@ -174,48 +174,48 @@ class _Patterns(NamedTuple):
         return None
 
 
-def _repository_of(path: PurePath) -> PurePath | None:
+def _find_repository(path: PurePath) -> PurePath | None:
     """Return the root of the enclosing git repository, ignoring one that another user created (as in /tmp)."""
-    root = _first_with(".git", [path, *path.parents])
+    root = _first_containing(".git", [path, *path.parents])
     if root is None or os.name != "posix":
         return root
     return root if os.lstat(root / ".git").st_uid in (0, os.geteuid(), os.stat(path).st_uid) else None
 
 
-def _first_with(name: str, directories: Iterable[PurePath]) -> PurePath | None:
+def _first_containing(name: str, directories: Iterable[PurePath]) -> PurePath | None:
     return next((directory for directory in directories if os.path.exists(directory / name)), None)
 
 
 def _git(*arguments: str) -> str:
     """Run git and return its stdout, or "" if it fails or is not installed. Raises InvalidRequest on timeout."""
-    variables = {name: value for name, value in os.environ.items() if name not in _OTHER_REPOSITORY_VARIABLES}
+    env = {name: value for name, value in os.environ.items() if name not in _OTHER_REPOSITORY_VARIABLES}
     command = ["git", *_GIT_OPTIONS, *arguments]
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            env=variables | _GIT_VARIABLES,
+            env=env | _GIT_ENV,
             check=True,
-            timeout=GIT_S_MAX,
+            timeout=GIT_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
         raise InvalidRequest(
-            f"git did not respond within {GIT_S_MAX:g} s. Try running it manually: {shlex.join(command)}"
+            f"git did not respond within {GIT_TIMEOUT_S:g} s. Try running it manually: {shlex.join(command)}"
         ) from None
     except (OSError, subprocess.CalledProcessError):
         return ""
-    return os.fsdecode(done.stdout)
+    return os.fsdecode(completed.stdout)
 
 
-def _global_file() -> str:
+def _global_ignore_file() -> str:
     """Return the path of the user's global gitignore file."""
     if configured := _git("config", "--global", "--includes", "--path", "--get", "core.excludesFile").strip():
         return configured
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
 
 
-def _for_the_path_itself(line: str) -> str:
+def _to_exact_match_rule(line: str) -> str:
     """Rewrite a line of an ignore file so that it matches only a path itself, and nothing below that path.
 
     In git, `!logs` keeps the directory `logs`, and other rules still apply to its files. In pathspec, a rule that
@@ -228,7 +228,7 @@ def _for_the_path_itself(line: str) -> str:
     pattern = re.sub(r"(?<!\\) +$", "", line.removeprefix("!"))
     if line.startswith("#") or not pattern.strip("/"):
         return ""
-    pattern = with_ranges_for_classes(pattern)  # Git supports POSIX character classes, but pathspec does not.
+    pattern = expand_character_classes(pattern)  # Git supports POSIX character classes, but pathspec does not.
     last_name = _DIRECTORY if pattern.endswith("/") else "\0?"
     pattern = pattern.removesuffix("/")
     if "/" not in pattern:

@@ -17,12 +17,12 @@ class FileAction(Enum):
     REPLACE = auto()  # The local file moves to the backup.
 
 
-class WhyAside(Enum):
+class ConflictReason(Enum):
     """Why a file is diverted to its task's conflict directory. Each value follows the word "because" in messages."""
 
     SAME_NAME = "several tasks returned the same name"
     UNDECIDED = "other tasks of the sweep may still return the same name"
-    NOT_TYPED = "this machine has no record that you asked for these files"
+    NOT_REQUESTED = "this machine has no record that you asked for these files"
     NOT_SUCCEEDED = "the files of an unsuccessful task may be incomplete"
     EDITED = "your file was changed after the task was submitted"
     OCCUPIED = "another file or directory is in the way"
@@ -37,14 +37,16 @@ class LocalFile(NamedTuple):
     is_from_task: bool  # written by a fetch of this task, and unmodified since
 
 
-def decide(guard: WhyAside | None, local: LocalFile | None, *, force: bool) -> FileAction | WhyAside:
+def decide_action(
+    conflict_reason: ConflictReason | None, local: LocalFile | None, *, force: bool
+) -> FileAction | ConflictReason:
     """Decide what to do with one file. `conflict_reason` is a conflict that applies whatever the local content."""
-    if guard is not None:
-        return guard
+    if conflict_reason is not None:
+        return conflict_reason
     if local is None:
         return FileAction.CREATE
     if local.is_identical:
         return FileAction.SKIP
     if local.is_changed and not local.is_from_task and not force:
-        return WhyAside.EDITED
+        return ConflictReason.EDITED
     return FileAction.REPLACE

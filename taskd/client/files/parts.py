@@ -18,14 +18,14 @@ from taskd.files.archive import Member
 from taskd.files.tar import name_bytes
 from taskd.schema.tasks import FILES_MAX, SEND_EACH_MAX
 
-NAME_BYTES = 4096  # added to each member's size to get its weight
+MEMBER_OVERHEAD_BYTES = 4096  # added to each member's size to get its weight
 LARGE_BYTES = 1 << 20  # Files this large never share a part with smaller ones. Also the minimum average part weight.
-WHOLE_BYTES_MAX = 8 << 20  # A source up to this weight is not split.
+UNSPLIT_BYTES_MAX = 8 << 20  # A source up to this weight is not split.
 PARTS_MAX = 16
 # For `send` and `data` combined. The remaining archives are for the package list, and for an array task's files or a
 # function's arguments.
 ARCHIVES_MAX = FILES_MAX - 1 - SEND_EACH_MAX
-_HASHES = 1 << 32
+_HASH_RANGE = 1 << 32
 _MIXER = 2654435761  # Knuth's multiplier. The CRCs of similar names have a pattern, which it removes.
 
 Members = Sequence[Member]
@@ -33,28 +33,28 @@ Members = Sequence[Member]
 
 def weight_of(members: Collection[Member]) -> int:
     """Return the approximate disk usage of these members in bytes. Transfer time scales the same way."""
-    return size_of(members) + NAME_BYTES * len(members)
+    return size_of(members) + MEMBER_OVERHEAD_BYTES * len(members)
 
 
-def divide(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
+def split_into_parts(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
     """Split the members of each source into parts, so that the task has at most ARCHIVES_MAX archives.
 
     Returns one list of parts for all of `sent`, and one list for each source of `data`. The small sources of `sent`
     share its first part.
     """
     by_weight = sorted(sent, key=weight_of, reverse=True)
-    large = [source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if weight_of(source) > WHOLE_BYTES_MAX]
+    large = [source for source in by_weight[: ARCHIVES_MAX - len(data) - 1] if weight_of(source) > UNSPLIT_BYTES_MAX]
     small = by_weight[len(large) :]
-    together: list[Members] = []
+    shared_parts: list[Members] = []
     if small:
-        together.append(sorted((member for source in small for member in source), key=attrgetter("name")))
+        shared_parts.append(sorted((member for source in small for member in source), key=attrgetter("name")))
     sources = [_SortedSource(members) for members in (*large, *data)]
-    archives_left = ARCHIVES_MAX - len(together)
+    archives_left = ARCHIVES_MAX - len(shared_parts)
     parts_max = PARTS_MAX
-    while parts_max > 1 and sum(source.count(parts_max) for source in sources) > archives_left:
+    while parts_max > 1 and sum(source.part_count(parts_max) for source in sources) > archives_left:
         parts_max -= 1
     divided = [source.parts(parts_max) for source in sources]
-    return [*together, *(part for parts in divided[: len(large)] for part in parts)], divided[len(large) :]
+    return [*shared_parts, *(part for parts in divided[: len(large)] for part in parts)], divided[len(large) :]
 
 
 class _SortedSource:
@@ -64,11 +64,11 @@ class _SortedSource:
         by_name = sorted(members, key=attrgetter("name"))
         self._members = by_name
         self._cuts: list[int] = []  # positions in `_members`, the best first
-        if weight_of(members) > WHOLE_BYTES_MAX:
+        if weight_of(members) > UNSPLIT_BYTES_MAX:
             self._members = sorted(by_name, key=lambda member: member.size >= LARGE_BYTES)
-            self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._possible_cuts())]
+            self._cuts = [position for _, position in heapq.nsmallest(PARTS_MAX - 1, self._candidate_cuts())]
 
-    def count(self, parts_max: int) -> int:
+    def part_count(self, parts_max: int) -> int:
         """Return how many parts `parts` would return."""
         return min(len(self._cuts) + 1, parts_max)
 
@@ -77,7 +77,7 @@ class _SortedSource:
         bounds = [0, *sorted(self._cuts[: parts_max - 1]), len(self._members)]
         return [self._members[start:end] for start, end in pairwise(bounds)]
 
-    def _possible_cuts(self) -> Iterator[tuple[float, int]]:
+    def _candidate_cuts(self) -> Iterator[tuple[float, int]]:
         """Yield (rank, position) for each candidate cut. A lower rank is better.
 
         The boundary between small and large files comes first. Every other rank is a pseudo-random number divided by
@@ -87,8 +87,8 @@ class _SortedSource:
             if before.size < LARGE_BYTES <= after.size:
                 yield -1.0, position
                 continue
-            chance = zlib.crc32(name_bytes(after.name)) * _MIXER % _HASHES / _HASHES
-            rank = chance / (before.size + after.size + 2 * NAME_BYTES)
+            random_fraction = zlib.crc32(name_bytes(after.name)) * _MIXER % _HASH_RANGE / _HASH_RANGE
+            rank = random_fraction / (before.size + after.size + 2 * MEMBER_OVERHEAD_BYTES)
             # This gives about one cut per LARGE_BYTES, because each file counts toward two positions.
             if rank < 0.5 / LARGE_BYTES:
                 yield rank, position

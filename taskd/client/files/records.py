@@ -23,12 +23,12 @@ import msgspec
 from taskd.client.draft import TaskDraft
 from taskd.client.files.task_inputs import FIELDS, TaskInputs
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 from taskd.errors import Forbidden
 from taskd.files.archive import Member
 
-_RECORDS = Records("submissions")  # by task or array ID
-_FETCHED = Records("fetched")  # a FetchRecord for each file that a fetch wrote, by `_fetched_key`
+_RECORDS = RecordCache("submissions")  # by task or array ID
+_FETCHED = RecordCache("fetched")  # a FetchRecord for each file that a fetch wrote, by `_fetched_key`
 
 
 class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -40,32 +40,34 @@ class SubmissionRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     submitted_ns: int  # also identifies the submission, together with its retries
     fetch: tuple[str, ...] = ()
     send: tuple[str, ...] = ()
-    entry_paths: tuple[str, ...] = ()  # the paths with placeholders, expanded
+    # The paths with placeholders, expanded.
+    per_task_paths: tuple[str, ...] = msgspec.field(default=(), name="entry_paths")
     data: tuple[str, ...] = ()
     project: bool = False
-    words: tuple[str, ...] = ()  # only with a project: it may run a script with inline dependencies
+    # Only with a project: it may run a script with inline dependencies.
+    command_args: tuple[str, ...] = msgspec.field(default=(), name="words")
     choice: EnvironmentChoice = NO_CHOICE
     resume: bool = False
     archives: str = ""  # the `archives_key` of the files that were sent
     retried_ns: int = 0  # when this task was submitted, if it is a retry
 
     @classmethod
-    def at(cls, directory: str = "", to: str = "") -> SubmissionRecord:
+    def create(cls, directory: str = "", to: str = "") -> SubmissionRecord:
         """Return the record of a submission that is made now and sends nothing."""
         directory = os.path.abspath(directory)
         to = os.path.abspath(to or directory)
         return cls(directory, to, frozenset(owner for _, owner in _owners(directory, to)), time.time_ns())
 
-    def sending(self, task: TaskDraft, words: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
+    def with_inputs(self, task: TaskDraft, command_args: Sequence[str], inputs: TaskInputs) -> SubmissionRecord:
         """Return this record with the paths of the task from which `inputs` were gathered."""
-        entries = inputs.entries.wanted
+        per_task = inputs.per_task.requested
         return msgspec.structs.replace(
             self,
-            send=tuple(path for path in map(str, task.send or ()) if path not in entries.templates),
-            entry_paths=tuple(entries.paths),
+            send=tuple(path for path in map(str, task.send or ()) if path not in per_task.templates),
+            per_task_paths=tuple(per_task.paths),
             data=tuple(map(str, task.data or ())),
             project=bool(inputs.root),
-            words=tuple(words) if inputs.root else (),
+            command_args=tuple(command_args) if inputs.root else (),
             choice=inputs.environment.choice if inputs.environment is not None else NO_CHOICE,
             resume=bool(task.resume),
             archives=archives_key(inputs.fields),
@@ -87,32 +89,32 @@ class FetchRecord(NamedTuple):
     fetched_ns: int  # by the local clock, unlike file times on a network file system
 
 
-def remember(records: Mapping[str, SubmissionRecord]) -> None:
+def save(records: Mapping[str, SubmissionRecord]) -> None:
     """Save records by task ID."""
     if records:
-        _RECORDS.remember(msgspec.to_builtins(records))
+        _RECORDS.put(msgspec.to_builtins(records))
 
 
-def recall(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
+def load(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
     """Load the records of those tasks that this user submitted or retried on this machine.
 
     `tasks` maps each ID to the ID of its original (`sweep` or `retry_of`), or to None. A retry without a record, such
     as one made in the dashboard, uses the original's.
     """
-    known = _RECORDS.recall_many({*tasks, *filter(None, tasks.values())})
+    stored = _RECORDS.get_many({*tasks, *filter(None, tasks.values())})
     found = {}
     for task_id, original in tasks.items():
-        record = known.get(task_id)
+        record = stored.get(task_id)
         if not record and original:
-            record = known.get(original)
+            record = stored.get(original)
         if record:
             found[task_id] = _decode(record)
     return found
 
 
-def recall_one(task_id: str) -> SubmissionRecord | None:
+def load_one(task_id: str) -> SubmissionRecord | None:
     """Load the record of exactly this task or array."""
-    record = _RECORDS.recall(task_id)
+    record = _RECORDS.get(task_id)
     return _decode(record) if record else None
 
 
@@ -129,7 +131,7 @@ def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
         for path, status in files.items()
     }
     if records:
-        _FETCHED.remember(records)
+        _FETCHED.put(records)
 
 
 class FetchHistory:
@@ -137,18 +139,18 @@ class FetchHistory:
 
     @cached_property
     def _records(self) -> dict[str, Any]:
-        return _FETCHED.recall_many()
+        return _FETCHED.get_many()
 
-    def of(self, path: str, size: int, modified_ns: int) -> FetchRecord | None:
+    def lookup(self, path: str, size: int, modified_ns: int) -> FetchRecord | None:
         """Return the record of the file at this path, if a fetch wrote it and it is unmodified since."""
         record = self._records.get(_fetched_key(path))
         return FetchRecord(*record) if record and record[:2] == [size, modified_ns] else None
 
 
-def fetched_among(submitted_ns: int, files: Iterable[Member]) -> dict[str, bool]:
+def find_fetched(submitted_ns: int, files: Iterable[Member]) -> dict[str, bool]:
     """Map the name of each of `files` that a fetch wrote to whether it came from this submission."""
     history = FetchHistory()
-    records = {file.name: history.of(file.path, file.size, file.modified_ns) for file in files}
+    records = {file.name: history.lookup(file.path, file.size, file.modified_ns) for file in files}
     return {name: record.submitted_ns == submitted_ns for name, record in records.items() if record is not None}
 
 

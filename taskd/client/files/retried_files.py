@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
-from taskd.client.answers import Result
 from taskd.client.arrays import is_array
 from taskd.client.files.fetched_files import FetchedFiles
-from taskd.client.left_files import may_have_results
+from taskd.client.leftover_files import may_have_results
+from taskd.client.responses import Result
 
 
 class RetriedFiles:
@@ -24,14 +24,14 @@ class RetriedFiles:
         self._results_of = results_of
         self._seen_ids: set[str] = set()
 
-    def take(self, result: Result) -> None:
+    def fetch_result(self, result: Result) -> None:
         """Write a finished task's files, if it is one of the retries or an array task of one."""
         writer = self.writers.get(result.array or result.id)
         if writer is None or result.id in self._seen_ids or is_array(result.id):
             return
         if may_have_results(result) or result.is_success:
             self._seen_ids.add(result.id)
-            writer.take(result)
+            writer.fetch_result(result)
 
     def finish(self) -> list[FetchedFiles]:
         """Write the files that `fetch_result` has not seen yet, then close and return the writers.
@@ -41,14 +41,14 @@ class RetriedFiles:
         """
         results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._results_of(task_id)}
         for result, _ in results.values():
-            self.take(result)
+            self.fetch_result(result)
         for result, writer in results.values():
             if result.id not in self._seen_ids:
-                writer.compare(result)
-        finished = list(dict.fromkeys(self.writers.values()))
-        for writer in finished:
+                writer.register_for_conflicts(result)
+        writers = list(dict.fromkeys(self.writers.values()))
+        for writer in writers:
             writer.close()
-        return finished
+        return writers
 
     @contextmanager
     def aborting_on_error(self) -> Iterator[None]:

@@ -19,17 +19,17 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from taskd.client import endpoints
-from taskd.client.arrays import entry_id, is_entry, short_id
+from taskd.client.arrays import array_task_id, is_array_task, short_id
 from taskd.client.draft import TaskDraft
 from taskd.client.files import records
-from taskd.client.files.entry_files import EntryPaths
+from taskd.client.files.per_task_files import PerTaskPaths
 from taskd.client.files.records import SubmissionRecord, archives_key
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.files.task_inputs import RetryInputs
 from taskd.errors import InvalidRequest, short_list
 
-NAMED_MAX = 8
-DEPENDENTS_NAMED_MAX = 50
+LISTED_MAX = 8
+DEPENDENTS_LISTED_MAX = 50
 
 _log = logging.getLogger("taskd")
 
@@ -63,8 +63,8 @@ class Retry:
             str
         ] = []  # new tasks that reuse the old files although the user did not ask for that
         self._without_state_count = 0  # new tasks with `resume` that start from the beginning
-        self._lacks_upstream = False
-        self._gone_paths: list[str] = []  # per-task paths that no longer exist
+        self._is_upstream_missing = False
+        self._missing_paths: list[str] = []  # per-task paths that no longer exist
         self._files_by_record: dict[SubmissionRecord, _CurrentFiles] = {}
 
     def run(self, selection: Mapping[str, Any], *, same_files: bool) -> None:
@@ -78,16 +78,16 @@ class Retry:
         """
         request = dict(selection)
         while True:
-            answer = self._retry_page(request, same_files=same_files)
-            self.ids += answer["ids"] + answer["ongoing"]
-            self._ongoing_ids += answer["ongoing"]
-            self.added_ids.update(answer["added"])
-            self.not_retried |= {dependent["id"]: dependent for dependent in answer["not_retried"]}
-            for old in answer["retry_of"]:  # A later page may retry a dependent that an earlier page skipped.
-                self.not_retried.pop(old, None)
-            if not answer["cursor"]:
+            response = self._retry_page(request, same_files=same_files)
+            self.ids += response["ids"] + response["ongoing"]
+            self._ongoing_ids += response["ongoing"]
+            self.added_ids.update(response["added"])
+            self.not_retried |= {dependent["id"]: dependent for dependent in response["not_retried"]}
+            for old_id in response["retry_of"]:  # A later page may retry a dependent that an earlier page skipped.
+                self.not_retried.pop(old_id, None)
+            if not response["cursor"]:
                 return
-            request["cursor"] = answer["cursor"]
+            request["cursor"] = response["cursor"]
 
     @property
     def selected_ids(self) -> list[str]:
@@ -99,7 +99,7 @@ class Retry:
         if not self.added_ids:
             return ""
         ids = [short_id(task_id) for task_id in self.ids if task_id in self.added_ids]
-        return f"also retrying failed prerequisites and cancelled dependents: {short_list(ids, NAMED_MAX)}"
+        return f"also retrying failed prerequisites and cancelled dependents: {short_list(ids, LISTED_MAX)}"
 
     def not_retried_lines(self) -> list[str]:
         """Describe the dependents that were not retried, with one line per reason."""
@@ -110,14 +110,14 @@ class Retry:
         lines = []
         for text, names in names_by_text.items():
             count = "1 dependent was" if len(names) == 1 else f"{len(names):,} dependents were"
-            lines.append(f"{count} not retried ({text}): {short_list(names, DEPENDENTS_NAMED_MAX)}")
+            lines.append(f"{count} not retried ({text}): {short_list(names, DEPENDENTS_LISTED_MAX)}")
         return lines
 
     def changes_text(self) -> str:
         """Return a line about the resent files, and their directory if it is not the current one. May be empty."""
         parts = []
         if others := sorted(self._directories and self._directories - {os.getcwd()}):
-            parts.append(f"submitted in {short_list(others, NAMED_MAX)}")
+            parts.append(f"submitted in {short_list(others, LISTED_MAX)}")
         if self._has_changed_files:
             parts.append("files have changed, and are sent as they are now")
         elif self._has_replaced_files:
@@ -126,15 +126,15 @@ class Retry:
 
     def warning_text(self) -> str:
         """Return a warning about new tasks that have old files or are missing something, or ""."""
-        parts = [self._ongoing_text(), self._gone_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
-        if self._lacks_upstream:
+        parts = [self._ongoing_text(), self._missing_paths_text(), self._unknown_paths_text(), self._lost_state_text()]
+        if self._is_upstream_missing:
             parts.append("a task in --after is no longer listed, so the retry does not get its result in TASKD_INPUTS")
         return ". ".join(filter(None, parts))
 
     def _ongoing_text(self) -> str:
         if not self._ongoing_ids:
             return ""
-        tasks = short_list([short_id(task_id) for task_id in self._ongoing_ids], NAMED_MAX)
+        tasks = short_list([short_id(task_id) for task_id in self._ongoing_ids], LISTED_MAX)
         return (
             f"already being retried as {tasks}, which is left unchanged. To send changed files, cancel that retry first"
         )
@@ -143,23 +143,23 @@ class Retry:
         """Return the warning about `resume` retries whose saved state is gone, or ""."""
         if not self._without_state_count:
             return ""
-        who = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
-        return f"{who} from the beginning, because the state was deleted by `taskd clean` or to free disk space"
+        subject = "1 task starts" if self._without_state_count == 1 else f"{self._without_state_count:,} tasks start"
+        return f"{subject} from the beginning, because the state was deleted by `taskd clean` or to free disk space"
 
-    def _gone_paths_text(self) -> str:
-        if not self._gone_paths:
+    def _missing_paths_text(self) -> str:
+        if not self._missing_paths:
             return ""
-        paths = short_list(self._gone_paths, NAMED_MAX)
+        paths = short_list(self._missing_paths, LISTED_MAX)
         return f"these files no longer exist, so their tasks receive the copies that were sent before: {paths}"
 
     def _unknown_paths_text(self) -> str:
         if not self._ids_with_old_files:
             return ""
-        tasks = short_list([short_id(task_id) for task_id in self._ids_with_old_files], NAMED_MAX)
+        tasks = short_list([short_id(task_id) for task_id in self._ids_with_old_files], LISTED_MAX)
         count = len(self._ids_with_old_files)
-        who = f"task {tasks} uses" if count == 1 else f"{count:,} tasks ({tasks}) use"
+        subject = f"task {tasks} uses" if count == 1 else f"{count:,} tasks ({tasks}) use"
         return (
-            f"{who} the files that were sent before, because you have no record of their paths on this machine. "
+            f"{subject} the files that were sent before, because you have no record of their paths on this machine. "
             "If the files have changed, submit again"
         )
 
@@ -170,29 +170,35 @@ class Retry:
         """
         now_ns = time.time_ns()
         plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]
-        present = records.recall(plan)
+        current_records = records.load(plan)
         replacements: dict[str, dict[str, Any]] = {}  # by `archives_key`
-        for task_id, record in present.items():
+        for task_id, record in current_records.items():
             if not record.archives:
                 continue
             fields, archives = self._current_files(record, task_id)
             if fields:  # Empty if the task only had a directory for its results, which no longer exists locally.
                 replacements.setdefault(archives_key(fields), {"ids": [], **fields})["ids"].append(task_id)
-                present[task_id] = replace(record, archives=archives)
+                current_records[task_id] = replace(record, archives=archives)
                 self._has_replaced_files = True
                 self._has_changed_files |= archives != record.archives
 
         request = {**selection, "files": list(replacements.values())} if replacements else selection
-        answer = json.loads(self._files.request(endpoints.retry(request | self._options)))
-        known = records.recall(dict.fromkeys(answer["retry_of"])) | present
-        pairs = zip(answer["ids"], answer["retry_of"], strict=True)
-        records.remember({new: replace(known[old], retried_ns=now_ns) for new, old in pairs if old in known})
-        self._directories.update(record.directory for record in known.values())
-        self._without_state_count += answer["without_state"]
-        self._lacks_upstream |= answer["without_upstream"] > 0
+        response = json.loads(self._files.request(endpoints.retry(request | self._options)))
+        all_records = records.load(dict.fromkeys(response["retry_of"])) | current_records
+        pairs = zip(response["ids"], response["retry_of"], strict=True)
+        records.save(
+            {
+                new_id: replace(all_records[old_id], retried_ns=now_ns)
+                for new_id, old_id in pairs
+                if old_id in all_records
+            }
+        )
+        self._directories.update(record.directory for record in all_records.values())
+        self._without_state_count += response["without_state"]
+        self._is_upstream_missing |= response["without_upstream"] > 0
         if not same_files:
-            self._ids_with_old_files += answer["old_files"]
-        return answer
+            self._ids_with_old_files += response["old_files"]
+        return response
 
     def _current_files(self, record: SubmissionRecord, task_id: str) -> _CurrentFiles:
         """Gather the current contents of a record's files. Raises InvalidRequest and Forbidden."""
@@ -207,9 +213,9 @@ class Retry:
             if record.project:
                 os.stat(record.directory)  # Raises if it is gone. Otherwise a project further up could be found.
             task = TaskDraft(send=record.send, data=record.data, project=record.project, fetch=record.fetch)
-            fetched_among = partial(records.fetched_among, record.submitted_ns) if record.resume else None
-            retry = RetryInputs(self._existing_entry_paths(record), fetched_among)
-            inputs = self._files.packer.gather(task, record.directory, record.words, record.choice, retry)
+            find_fetched = partial(records.find_fetched, record.submitted_ns) if record.resume else None
+            retry = RetryInputs(self._existing_per_task_paths(record), find_fetched)
+            inputs = self._files.packer.gather(task, record.directory, record.command_args, record.choice, retry)
             self._files_by_record[record] = _CurrentFiles(inputs.retry_fields, archives_key(inputs.fields))
         except (OSError, InvalidRequest) as error:
             problem = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else error.message
@@ -218,18 +224,18 @@ class Retry:
             ) from None
         return self._files_by_record[record]
 
-    def _existing_entry_paths(self, record: SubmissionRecord) -> EntryPaths:
+    def _existing_per_task_paths(self, record: SubmissionRecord) -> PerTaskPaths:
         """Return the recorded per-task paths that still exist, and record the missing ones for a warning.
 
         Users delete the inputs of array tasks that succeeded, so a missing path is not an error. But if all paths are
         missing, all are returned, so that reading them fails.
         """
-        paths = record.entry_paths
-        gone = {path for path in paths if not os.path.exists(os.path.join(record.directory, path))}
-        if len(gone) == len(paths):
-            return EntryPaths(paths=paths)
-        self._gone_paths += sorted(gone)
-        return EntryPaths(paths=[path for path in paths if path not in gone])
+        paths = record.per_task_paths
+        missing = {path for path in paths if not os.path.exists(os.path.join(record.directory, path))}
+        if len(missing) == len(paths):
+            return PerTaskPaths(paths=paths)
+        self._missing_paths += sorted(missing)
+        return PerTaskPaths(paths=[path for path in paths if path not in missing])
 
 
 def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: object) -> str:
@@ -243,4 +249,8 @@ def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: o
     for text in filter(None, (retry.warning_text(), *retry.not_retried_lines())):
         _log.warning("%s", text)
     # An array task is retried in a new array under the same index: the last six hex digits of its ID.
-    return entry_id(retry.selected_ids[0], int(task_id[-6:], 16)) if is_entry(task_id) else retry.selected_ids[-1]
+    return (
+        array_task_id(retry.selected_ids[0], int(task_id[-6:], 16))
+        if is_array_task(task_id)
+        else retry.selected_ids[-1]
+    )

@@ -15,11 +15,11 @@ from taskd.client.files.file_sets import is_never_sent
 from taskd.files.patterns import expand_braces, is_literal, matches, may_contain_match, split_parents
 
 
-def named_directories(patterns: Iterable[str]) -> set[str]:
+def literal_prefixes(patterns: Iterable[str]) -> set[str]:
     """Return each pattern's path before its first wildcard, unless that is only `.` or `..`. It may be a file."""
     prefixes = set()
-    for word in expand_braces(patterns):
-        parents, rest = split_parents(word)
+    for pattern in expand_braces(patterns):
+        parents, rest = split_parents(pattern)
         if rest and (literal := list(takewhile(is_literal, rest.split("/")))):
             prefixes.add("/".join([".."] * parents + literal))
     return prefixes
@@ -31,15 +31,15 @@ def matching_files(name: str, patterns: Sequence[str], path_of: Callable[[str], 
     `path_of` converts a name to its local path. Caches and git's files, such as `.gitkeep`, are skipped.
     """
     entries = []
-    with suppress(OSError), os.scandir(path_of(name)) as found:
-        entries = sorted(found, key=lambda entry: entry.name)
+    with suppress(OSError), os.scandir(path_of(name)) as scan:
+        entries = sorted(scan, key=lambda entry: entry.name)
     for entry in entries:
-        inner = f"{name}/{entry.name}"
+        child = f"{name}/{entry.name}"
         is_directory = entry.is_dir(follow_symlinks=False)
         if entry.name.startswith(".git") or is_never_sent(entry.path, may_be_directory=is_directory):
             continue
         if not is_directory:
-            if matches(inner, patterns):
-                yield inner
-        elif matches(inner, patterns) or may_contain_match(inner, patterns):
-            yield from matching_files(inner, patterns, path_of)
+            if matches(child, patterns):
+                yield child
+        elif matches(child, patterns) or may_contain_match(child, patterns):
+            yield from matching_files(child, patterns, path_of)

@@ -17,21 +17,21 @@ from functools import partial
 from typing import Any, BinaryIO
 
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_detail, decode_result
 from taskd.client.arrays import is_array, short_id
 from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
 from taskd.client.files import records, task_inputs
 from taskd.client.files.archives import Archives
 from taskd.client.files.destination import Destination
-from taskd.client.files.fetched_files import NOT_OWN, FetchedFiles
-from taskd.client.files.packer import Packer, names_files
+from taskd.client.files.fetched_files import NOT_OWNER_MESSAGE, FetchedFiles
+from taskd.client.files.packer import Packer, references_files
 from taskd.client.files.records import SubmissionRecord
 from taskd.client.files.retried_files import RetriedFiles
-from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, two_at_a_time
+from taskd.client.files.transfer import FilesChanged, OnBytes, TransferProgress, UploadBody, upload_concurrently
 from taskd.client.http1 import quote
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice
-from taskd.client.request import HttpRequest, words_of
+from taskd.client.request import HttpRequest, split_command
+from taskd.client.responses import Result, decode_detail, decode_result
 from taskd.client.transport import Transport
 from taskd.client.windows import worker_path
 from taskd.errors import (
@@ -56,9 +56,9 @@ UPLOAD_ROUNDS_MAX = 6
 RESEND_PAUSE_S = 0.5
 # A node that finds its replica of an archive corrupt aborts the download, and uses another replica next time. The
 # replicas on this machine and on the schedulers may each cost one try.
-DOWNLOADS_MAX = 3
+DOWNLOAD_TRIES_MAX = 3
 
-_NO_ROOM = (TooLarge.code, DiskFull.code)
+_NO_SPACE_CODES = (TooLarge.code, DiskFull.code)
 _log = logging.getLogger("taskd")
 
 
@@ -85,7 +85,7 @@ class TaskFiles:
         *,
         command: Sequence[object] | str = (),
         is_array: bool = False,
-        on_inputs: Callable[[task_inputs.TaskInputs], object] = task_inputs.warn_of_notes,
+        on_inputs: Callable[[task_inputs.TaskInputs], object] = task_inputs.warn_about_notes,
         to: str = "",
     ) -> dict[str, Any]:
         """Replace `send`, `data`, `project` and a large `input` with archive names. Nothing is uploaded yet.
@@ -110,17 +110,17 @@ class TaskFiles:
                 versions a project needs.
             NoDaemon: No daemon is responding.
         """
-        named = {name: value for name, value in options.items() if name not in task_inputs.OPTIONS}
-        named |= self.packer.name_input(named.pop("input", None), is_array=is_array)
+        fields = {name: value for name, value in options.items() if name not in task_inputs.OPTIONS}
+        fields |= self.packer.input_fields(fields.pop("input", None), is_array=is_array)
         task = TaskDraft.from_options(options)
         if task.has_files:
-            words = words_of(command)
+            words = split_command(command)
             inputs = self.gather(options, directory, words)
             on_inputs(inputs)
             self.packer.add_pending(task, inputs, words, directory, to)
-            named |= inputs.fields
-        self.packer.has_named_files |= names_files(named)
-        return named
+            fields |= inputs.fields
+        self.packer.has_files |= references_files(fields)
+        return fields
 
     def gather(
         self, options: Mapping[str, Any], directory: str, words: Sequence[str], choice: EnvironmentChoice | None = None
@@ -148,13 +148,13 @@ class TaskFiles:
         because it may already have the archives.
         """
 
-        def give_up(_: BinaryIO) -> None:
-            raise _Accepted
+        def abort_upload(_: BinaryIO) -> None:
+            raise _UploadAccepted
 
         try:
             with self._files_transport() as transport:
-                transport.request(HttpRequest("PUT", f"/v1/files/{SIZE_CHECK_NAME}", send=give_up, size=size))
-        except (_Accepted, NoDaemon):
+                transport.request(HttpRequest("PUT", f"/v1/files/{SIZE_CHECK_NAME}", send=abort_upload, size=size))
+        except (_UploadAccepted, NoDaemon):
             pass  # The submission reports a missing daemon.
         except ApiError as error:
             if error.code in codes:
@@ -172,10 +172,10 @@ class TaskFiles:
         Raises:
             ApiError: The daemon rejected the request. The other errors of `request` are raised too.
         """
-        answer = self.request(call)
-        if call.method == "POST" and self.packer.has_named_files:
-            self.packer.on_accepted(call.body, answer)
-        return answer
+        response = self.request(call)
+        if call.method == "POST" and self.packer.has_files:
+            self.packer.on_accepted(call.body, response)
+        return response
 
     def request(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
         """Send a request that references archives, uploading any that the leader is missing.
@@ -202,24 +202,24 @@ class TaskFiles:
         time.sleep(RESEND_PAUSE_S * (UPLOAD_ROUNDS_MAX - tries_left))
         total_bytes = sum(self._archives.known[name].size_bytes for name in names)
         if len(names) > 1:
-            self._check_size(total_bytes, _NO_ROOM)
+            self._check_size(total_bytes, _NO_SPACE_CODES)
         renamed: dict[str, str] = {}
 
-        def upload_or_name_again(name: str) -> None:
-            """Upload an archive. If its files have changed, record its new name instead, but only in the first
-            round.
-            """
+        def upload_or_rehash(name: str) -> None:
+            """Upload an archive. In the first round, record its new name instead if its files changed."""
             try:
                 self._upload(name, progress)
             except FilesChanged:
-                if tries_left < UPLOAD_ROUNDS_MAX or (new := self._archives.name_again(name)) == name:
+                if tries_left < UPLOAD_ROUNDS_MAX or (new_name := self._archives.rehash(name)) == name:
                     raise
-                renamed[name] = new  # The task was not accepted yet, so it can use the new files.
+                renamed[name] = new_name  # The task was not accepted yet, so it can use the new files.
 
         with TransferProgress(total_bytes, self._on_bytes) as progress:
-            two_at_a_time(upload_or_name_again, names)
-        for old, new in renamed.items():
-            call = call._replace(body=endpoints.encode(_renamed(json.loads(call.body), old, new)))
+            upload_concurrently(upload_or_rehash, names)
+        for old_name, new_name in renamed.items():
+            call = call._replace(
+                body=endpoints.encode(_replace_archive_name(json.loads(call.body), old_name, new_name))
+            )
         self.is_sending = False
         return self.request(call, tries_left - 1)
 
@@ -242,11 +242,11 @@ class TaskFiles:
 
         The daemon checks the hash, so the bytes are not hashed again here.
         """
-        what, pack, size, _ = self._archives.known[name]
-        changed = FilesChanged(f"{what} changed while it was being sent: try again")
+        description, pack, size, _ = self._archives.known[name]
+        changed_error = FilesChanged(f"{description} changed while it was being sent: try again")
 
         def send(connection: BinaryIO) -> None:
-            body = UploadBody(connection, size, changed, partial(progress.update, name))
+            body = UploadBody(connection, size, changed_error, partial(progress.update, name))
             try:
                 pack(body)
             except OSError as error:
@@ -254,14 +254,14 @@ class TaskFiles:
                     raise  # The daemon stopped reading the upload. Its response gives the reason.
                 raise InvalidRequest(f"{error.filename} cannot be sent: {error.strerror}") from None
             if body.sent_bytes < size:
-                raise changed
+                raise changed_error
 
         try:
             with self._files_transport() as transport:
                 transport.request(HttpRequest("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
         except ApiError as error:
             if error.code == Conflict.code:
-                raise changed from None
+                raise changed_error from None
             raise
 
     def store(self, data: bytes) -> str:
@@ -279,10 +279,10 @@ class TaskFiles:
         """
         name = hashlib.sha256(data).hexdigest()
         with self._files_transport() as transport:
-            call = HttpRequest(
+            request = HttpRequest(
                 "PUT", f"/v1/files/{name}", timeout_s=None, send=lambda to: to.write(data), size=len(data)
             )
-            transport.request(call)
+            transport.request(request)
         return name
 
     def _files_transport(self) -> AbstractContextManager[Transport]:
@@ -290,7 +290,7 @@ class TaskFiles:
         if self.api.is_remote:
             return nullcontext(self.api)
         path = files_socket(self.api.path)
-        return Transport(path, retry_timeout_s=self.api.retry_timeout_s, on_trouble=self.api.on_trouble)
+        return Transport(path, retry_timeout_s=self.api.retry_timeout_s, on_retry=self.api.on_retry)
 
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
@@ -309,12 +309,12 @@ class TaskFiles:
         Raises:
             Conflict: A file could not be written to its destination. The errors of `collect` are raised too.
         """
-        returned = self.collect(task, to, patterns, force=force)
-        for sentence in returned.displacements():
-            _log.warning("%s", sentence)
-        if returned.problem:
-            raise Conflict(returned.problem)
-        return returned.written
+        fetched = self.collect(task, to, patterns, force=force)
+        for message in fetched.local_change_messages():
+            _log.warning("%s", message)
+        if fetched.problem:
+            raise Conflict(fetched.problem)
+        return fetched.written
 
     def collect(
         self,
@@ -358,28 +358,28 @@ class TaskFiles:
 
         detail = self._detail(first.id if is_single else first.array or first.id)
         task_id = detail.sweep or detail.id
-        record = _records_of([detail]).get(detail.array or detail.id)
+        record = _load_records([detail]).get(detail.array or detail.id)
         if detail.newest_retry and not detail.sweep and attempt is None:
             detail = self._detail(detail.newest_retry)
             results = self._results(detail.id)
         if not detail.type:
-            raise Forbidden(NOT_OWN)  # The [api] read setting hides whether the task has files.
+            raise Forbidden(NOT_OWNER_MESSAGE)  # The [api] read setting hides whether the task has files.
 
         name = short_id(task_id) if first.index is None else task
         selection = shlex.join([name, *patterns]) + (f" --attempt {attempt}" if attempt else "")
-        destination = _destination(detail, record)._replace(to=os.fspath(to), force=force, selection=selection)
+        destination = _make_destination(detail, record)._replace(to=os.fspath(to), force=force, selection=selection)
         if patterns:
             destination = destination._replace(patterns=[worker_path(it, "fetch") for it in patterns], start=".")
 
         with FetchedFiles(self, destination, is_single=is_single, task_id=task_id) as fetched:
             if patterns and detail.type == "command":
-                from taskd.client.files.kept_files import KeptFiles  # noqa: PLC0415  # Submissions do not need it.
+                from taskd.client.files.worker_files import WorkerFileFetcher  # noqa: PLC0415  # Submissions do not need it.
 
-                KeptFiles(self.api, fetched, self._on_bytes, detail, attempt).take(results)
+                WorkerFileFetcher(self.api, fetched, self._on_bytes, detail, attempt).fetch_results(results)
             else:
                 for result in results:
                     fetched.warnings.update(result.warnings)
-                    fetched.take(result)
+                    fetched.fetch_result(result)
         return fetched
 
     def collect_retries(self, task_ids: Sequence[str], *, since_ns: int = 0) -> list[FetchedFiles]:
@@ -415,23 +415,23 @@ class TaskFiles:
             NoDaemon: No daemon is responding.
         """
         details = [detail for detail in map(self._detail, task_ids) if detail.fetch]
-        known = _records_of(details)
+        records_by_id = _load_records(details)
         # One writer per directory, so that name conflicts are detected.
-        by_place: dict[tuple[str, bool], dict[str, Destination]] = {}
+        by_directory: dict[tuple[str, bool], dict[str, Destination]] = {}
         for detail in details:
-            if record := known.get(detail.id):
+            if record := records_by_id.get(detail.id):
                 record.check_owners(record.to, f"To get the files here: taskd fetch {short_id(detail.id)}")
-            destination = _destination(detail, record)._replace(protects_since_ns=since_ns)
+            destination = _make_destination(detail, record)._replace(protect_since_ns=since_ns)
             if record:
                 destination = destination._replace(to=os.path.relpath(record.to))
-            by_place.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
+            by_directory.setdefault((destination.to, destination.start is None), {})[detail.id] = destination
         sweeps = {detail.sweep or "" for detail in details}
         sweep = sweeps.pop() if len(sweeps) == 1 else ""
         writers: dict[str, FetchedFiles] = {}
-        for retries in by_place.values():
+        for retries in by_directory.values():
             is_single = len(retries) == 1 and not any(map(is_array, retries))
-            joined = Destination.joined(list(retries.values()))
-            writers |= dict.fromkeys(retries, FetchedFiles(self, joined, is_single=is_single, task_id=sweep))
+            merged = Destination.merge(list(retries.values()))
+            writers |= dict.fromkeys(retries, FetchedFiles(self, merged, is_single=is_single, task_id=sweep))
         return RetriedFiles(writers, self._results)
 
     def _detail(self, task: str) -> TaskDetail:
@@ -482,11 +482,11 @@ class TaskFiles:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon is responding.
         """
-        for tries_left in reversed(range(DOWNLOADS_MAX)):
+        for tries_left in reversed(range(DOWNLOAD_TRIES_MAX)):
             # Later tries wait until the node has the whole archive, because only then can it explain a failure.
-            is_first = tries_left == DOWNLOADS_MAX - 1
+            is_first = tries_left == DOWNLOAD_TRIES_MAX - 1
             try:
-                self._download(name, size, file, follows=is_first and not self.api.is_remote)
+                self._download(name, size, file, should_follow=is_first and not self.api.is_remote)
                 return
             except (ConnectionLost, ApiError) as error:
                 if not tries_left or (isinstance(error, ApiError) and error.code != Unavailable.code):
@@ -494,34 +494,34 @@ class TaskFiles:
             file.seek(0)
             file.truncate()
 
-    def _download(self, name: str, size: int, file: BinaryIO, *, follows: bool) -> None:
+    def _download(self, name: str, size: int, file: BinaryIO, *, should_follow: bool) -> None:
         """Download an archive once. With `should_follow`, the file server streams it while still fetching it."""
-        query = f"?{WHILE_FETCHING_QUERY}" if follows else ""
+        query = f"?{WHILE_FETCHING_QUERY}" if should_follow else ""
         received = HashingWriter(file)
-        call = HttpRequest("GET", f"/v1/files/{quote(name)}{query}", timeout_s=None)
+        request = HttpRequest("GET", f"/v1/files/{quote(name)}{query}", timeout_s=None)
         with (
             self._files_transport() as transport,
-            transport.open(call) as stream,
+            transport.open(request) as stream,
             TransferProgress(size, self._on_bytes) as progress,
         ):
-            while part := stream.read():
-                received.write(part)
+            while block := stream.read():
+                received.write(block)
                 progress.update(name, received.bytes)
         if received.name != name:
             raise ProtocolError("the task's files were corrupted in transit: try again")
         file.seek(0)
 
 
-def _records_of(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
+def _load_records(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
     """Load these tasks' submission records by ID. An array task's record is under its array's ID."""
     originals = {}
     for detail in details:
         submitted_id = detail.array or detail.id
         originals[submitted_id] = detail.sweep or detail.retry_of
-    return records.recall(originals)
+    return records.load(originals)
 
 
-def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
+def _make_destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destination:
     """Return the destination for a task's files, with the patterns that the user specified according to `record`.
 
     Without a record, the daemon's patterns are used, and `start=None` marks them as untrusted.
@@ -531,14 +531,17 @@ def _destination(detail: TaskDetail, record: SubmissionRecord | None) -> Destina
     return Destination(record.fetch, to=".", start=record.directory, submitted_ns=record.submitted_ns)
 
 
-def _renamed(document: Any, old: str, new: str) -> Any:
+def _replace_archive_name(document: Any, old_name: str, new_name: str) -> Any:
     """Return a request's JSON document with one archive name replaced."""
     if isinstance(document, dict):
-        return {_renamed(key, old, new): _renamed(value, old, new) for key, value in document.items()}
+        return {
+            _replace_archive_name(key, old_name, new_name): _replace_archive_name(value, old_name, new_name)
+            for key, value in document.items()
+        }
     if isinstance(document, list):
-        return [_renamed(item, old, new) for item in document]
-    return new if document == old else document
+        return [_replace_archive_name(item, old_name, new_name) for item in document]
+    return new_name if document == old_name else document
 
 
-class _Accepted(Exception):
+class _UploadAccepted(Exception):
     """The daemon asked for the body of an upload."""

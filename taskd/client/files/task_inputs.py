@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
-from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
 from taskd.client.files.file_sets import FileSet, Source, collect, size_of
-from taskd.client.files.parts import divide
+from taskd.client.files.parts import split_into_parts
+from taskd.client.files.per_task_files import PerTaskFiles, PerTaskPaths, find_paths
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.notes import ProjectNotes
 from taskd.errors import InvalidRequest, short_list
 from taskd.files.archive import FETCHED_LIST, Member, write_contents
-from taskd.files.patterns import expand_braces, from_root, matches, split_parents, with_plain_parents
+from taskd.files.patterns import expand_braces, expand_hidden_parents, matches, rebase_on_root, split_parents
 from taskd.files.tar import BLOCK_BYTES
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 OPTIONS = ("send", "data", "project")
 FIELDS = (*OPTIONS, "per_task_archives")  # the API fields that reference their archives
-NAMED_MAX = 3
+LISTED_MAX = 3
 
 
 class TaskInputs(NamedTuple):
@@ -41,7 +41,7 @@ class TaskInputs(NamedTuple):
     root: str  # the local project root; empty without a project
     start: str  # the task's working directory, relative to its files
     environment: ProjectEnvironment | None
-    entries: EntryFiles  # files that only some tasks of an array get
+    per_task: PerTaskFiles  # files that only some tasks of an array get
     notes: ProjectNotes  # for the user: what the project has locally but will not have on a worker
     warning: str = ""  # shown to the user on every submission
     fetched_list: str = ""  # for a retry with `resume`: the archive that lists the sent files that a fetch wrote
@@ -53,11 +53,11 @@ class TaskInputs(NamedTuple):
             return self.fields
         return self.fields | {"send": [*self.fields.get("send", ()), self.fetched_list]}
 
-    def as_typed(self, name: str) -> str:
+    def relative_path(self, name: str) -> str:
         """Convert a name in the task's directory to a path relative to the command's working directory."""
         return posixpath.relpath(f"/{name}", f"/{self.start}")
 
-    def has(self, path: str) -> bool:
+    def will_exist(self, path: str) -> bool:
         """Whether this path, relative to the task's working directory, will exist on the worker.
 
         Any path below `data`, a per-task path or a symlink is assumed to exist.
@@ -66,46 +66,46 @@ class TaskInputs(NamedTuple):
         if name == "." or name in self.sent.members:
             return True
         links = (member.name for member in self.sent.members.values() if member.target)
-        subtrees = {*self.data, *self.entries.reserved_names, *links}
+        subtrees = {*self.data, *self.per_task.reserved_names, *links}
         return is_within(name, subtrees) or any(
             other.startswith(f"{name}/") for other in (*self.sent.members, *subtrees)
         )
 
-    def returns(self, path: str, fetch: Iterable[str]) -> bool:
+    def would_return(self, path: str, fetch: Iterable[str]) -> bool:
         """Whether these patterns would return what the command writes to this relative path."""
         name = posixpath.normpath(posixpath.join(self.start, path))
-        return not posixpath.isabs(name) and matches(name, [from_root(self.start, pattern) for pattern in fetch])
+        return not posixpath.isabs(name) and matches(name, [rebase_on_root(self.start, pattern) for pattern in fetch])
 
-    def arrival_of(self, path: str) -> str:
+    def path_on_worker(self, path: str) -> str:
         """Return the path at which the command will find a local file, or "" if the file is not sent."""
-        real = os.path.realpath(path)
+        real_path = os.path.realpath(path)
         for link, files in (("", self.sent), *self.data.items()):
             for member in files.members.values():
-                if member.path == real:
-                    return self.as_typed(posixpath.join(posixpath.dirname(link), member.name))
+                if member.path == real_path:
+                    return self.relative_path(posixpath.join(posixpath.dirname(link), member.name))
         return ""
 
     @property
     def ignored(self) -> list[str]:
         """The ignored paths in the sent directories, relative to the command's working directory."""
-        names = list(self.sent.left_out)
+        names = list(self.sent.ignored_names)
         is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
         if is_repository and ".git" not in self.sent.members:
             names.append(".git")
-        return [self.as_typed(name) for name in names]
+        return [self.relative_path(name) for name in names]
 
 
 class RetryInputs(NamedTuple):
     """File information for a retry, from the record of the original submission."""
 
-    entry_paths: EntryPaths  # A retry has no `array` to derive these from.
-    fetched_among: Callable[[Collection[Member]], dict[str, bool]] | None  # only with `resume`; see records.py
+    per_task_paths: PerTaskPaths  # A retry has no `array` to derive these from.
+    find_fetched: Callable[[Collection[Member]], dict[str, bool]] | None  # only with `resume`; see records.py
 
 
 def gather(
     task: TaskDraft,
     directory: str,
-    words: Sequence[str],
+    command_args: Sequence[str],
     archives: Archives,
     workers: Callable[[], WorkerSystems],
     *,
@@ -129,19 +129,19 @@ def gather(
     """
     layout = _Layout(os.path.abspath(directory))
     sources: list[Source] = []
-    data_paths = _paths(task.data, "data")
+    data_paths = _validate_paths(task.data, "data")
     environment = None
     notes = ProjectNotes()
     if _wants_project(task.project):
         # Imported lazily, so that other tasks do not pay for loading the libraries that read projects.
-        from taskd.client.project.sent_project import sent_project  # noqa: PLC0415
+        from taskd.client.project.sent_project import prepare_project  # noqa: PLC0415
 
-        project = sent_project(
+        project = prepare_project(
             layout.directory,
-            words,
+            command_args,
             workers(),
             choice=choice,
-            paths=[*_paths(task.send, "send"), *data_paths],
+            paths=[*_validate_paths(task.send, "send"), *data_paths],
             fetch=task.fetch_patterns,
             variables=[*(task.env or ()), *(task.secrets or ())],
         )
@@ -151,47 +151,49 @@ def gather(
         sources += [Source(project.root, ""), *map(layout.source, project.packages)]
         data_paths += project.data
 
-    send_paths = _paths(task.send, "send")
-    entry_paths = find_paths(send_paths, task.array) if task.array else EntryPaths()
-    entries = EntryFiles(entry_paths if retry is None else retry.entry_paths, layout.directory, layout.start)
-    sources += [layout.source(path) for path in send_paths if path not in entry_paths.templates]
-    data_sets = _shared_data(map(layout.source, data_paths), sources)
+    send_paths = _validate_paths(task.send, "send")
+    per_task_paths = find_paths(send_paths, task.array) if task.array else PerTaskPaths()
+    per_task = PerTaskFiles(per_task_paths if retry is None else retry.per_task_paths, layout.directory, layout.start)
+    sources += [layout.source(path) for path in send_paths if path not in per_task_paths.templates]
+    data_sets = _collect_data(map(layout.source, data_paths), sources)
     sent = collect(
-        dict.fromkeys(sources), without={*data_sets, *entries.reserved_names}, root=layout.root or layout.directory
+        dict.fromkeys(sources),
+        excluded_names={*data_sets, *per_task.reserved_names},
+        root=layout.root or layout.directory,
     )
-    entries.leave_out(sent, data_sets)
+    per_task.exclude_common(sent, data_sets)
     _add_result_directories(sent, layout, task.fetch_patterns, data_sets)
-    every_set = (sent, *data_sets.values())
-    archives.check_total(size_of(entries.files) + sum(_packed_bytes(files) for files in every_set))
+    all_sets = (sent, *data_sets.values())
+    archives.check_total(size_of(per_task.files) + sum(_packed_bytes(files) for files in all_sets))
 
     fields: dict[str, Any] = {}
-    if entry_paths.templates:
-        fields["send_each"] = entry_paths.templates
-    if entries.wanted.paths:
-        fields["per_task_archives"] = entries.name_archives(archives)
-    sent_parts, data_parts = divide(sent.sources, [files.sources[0] for files in data_sets.values()])
+    if per_task_paths.templates:
+        fields["send_each"] = per_task_paths.templates
+    if per_task.requested.paths:
+        fields["per_task_archives"] = per_task.add_archives(archives)
+    sent_parts, data_parts = split_into_parts(sent.sources, [files.sources[0] for files in data_sets.values()])
     if sent_parts:
-        what = " ".join(source.path for source in sources)
-        fields["send"] = [archives.name_files(what, part) for part in sent_parts]
+        description = " ".join(source.path for source in sources)
+        fields["send"] = [archives.add_files(description, part) for part in sent_parts]
     if data_sets:
         parts_by_link = zip(data_sets, data_parts, strict=True)
-        fields["data"] = {link: [archives.name_files(link, part) for part in parts] for link, parts in parts_by_link}
+        fields["data"] = {link: [archives.add_files(link, part) for part in parts] for link, parts in parts_by_link}
     if layout.root:
         fields["project"] = {"directory": layout.start}
     if environment is not None:
-        name = archives.name("the list of packages", partial(write_contents, environment.contents))
+        name = archives.add("the list of packages", partial(write_contents, environment.contents))
         fields["project"] |= environment.fields(name, data_sets)
-    inputs = TaskInputs(fields, sent, data_sets, layout.root, layout.start, environment, entries, notes)
-    fetched_among = None if retry is None else retry.fetched_among
-    if fetched_among is not None and (fetched := fetched_among([*sent.files, *entries.files])):
-        inputs = inputs._replace(fetched_list=_name_fetched_list(fetched, archives))
+    inputs = TaskInputs(fields, sent, data_sets, layout.root, layout.start, environment, per_task, notes)
+    find_fetched = None if retry is None else retry.find_fetched
+    if find_fetched is not None and (fetched := find_fetched([*sent.files, *per_task.files])):
+        inputs = inputs._replace(fetched_list=_add_fetched_list(fetched, archives))
     return inputs._replace(warning=_shared_checkpoint_warning(inputs, task)) if task.resume and task.array else inputs
 
 
-def _name_fetched_list(fetched: object, archives: Archives) -> str:
+def _add_fetched_list(fetched: object, archives: Archives) -> str:
     """Add the archive that tells a retry which of its sent files were fetched earlier, and return its name."""
     contents = {FETCHED_LIST: json.dumps(fetched, sort_keys=True).encode()}
-    return archives.name("the list of fetched files", partial(write_contents, contents))
+    return archives.add("the list of fetched files", partial(write_contents, contents))
 
 
 def is_within(name: str, roots: Collection[str]) -> bool:
@@ -199,15 +201,15 @@ def is_within(name: str, roots: Collection[str]) -> bool:
     return any(ancestor in roots for ancestor in accumulate(name.split("/"), posixpath.join))
 
 
-def warn_of_notes(inputs: TaskInputs) -> None:
+def warn_about_notes(inputs: TaskInputs) -> None:
     """Issue the notes about a task's files as Python warnings.
 
     Ignored files inside Python packages get a warning too, because the Python API shows no list of excluded files.
     """
     notes = inputs.notes.take_due()
     packages = {posixpath.dirname(name) for name in inputs.sent.members if name.endswith("/__init__.py")}
-    if names := [name for name in inputs.sent.left_out if posixpath.dirname(name.rstrip("/")) in packages]:
-        listed = short_list(names, NAMED_MAX)
+    if names := [name for name in inputs.sent.ignored_names if posixpath.dirname(name.rstrip("/")) in packages]:
+        listed = short_list(names, LISTED_MAX)
         notes.append(f"ignored files in your packages are not sent: {listed}. If tasks need them, add them to `send`")
     for note in filter(None, [*notes, inputs.warning]):
         warnings.warn(f"taskd: {note}", stacklevel=1)
@@ -245,33 +247,33 @@ def _shared_checkpoint_warning(inputs: TaskInputs, task: TaskDraft) -> str:
     """Return a warning if the `fetch` patterns of a `resume` sweep match sent files, else ""."""
     # A pattern for the whole directory also matches the code, so it does not show what the checkpoint is.
     specific = [pattern for pattern in task.fetch_patterns if pattern.strip("./*")]
-    patterns = [from_root(inputs.start, pattern) for pattern in with_plain_parents(specific)]
-    common = [inputs.as_typed(file.name) for file in inputs.sent.files if matches(file.name, patterns)]
+    patterns = [rebase_on_root(inputs.start, pattern) for pattern in expand_hidden_parents(specific)]
+    common = [inputs.relative_path(file.name) for file in inputs.sent.files if matches(file.name, patterns)]
     if not common:
         return ""
     return (
-        f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, NAMED_MAX)}. "
+        f"all tasks of this sweep resume from one checkpoint, which is sent: {short_list(common, LISTED_MAX)}. "
         "To start them from the beginning, move it away or list it in .taskdignore"
     )
 
 
-def _wants_project(wanted: object) -> bool:
-    if wanted is None:
+def _wants_project(value: object) -> bool:
+    if value is None:
         return False
-    if not isinstance(wanted, bool):
+    if not isinstance(value, bool):
         raise InvalidRequest(
-            f"expected true or false, not {wanted!r}: the project is found automatically", field="project"
+            f"expected true or false, not {value!r}: the project is found automatically", field="project"
         )
-    return wanted
+    return value
 
 
-def _paths(given: object, name: str) -> list[str]:
+def _validate_paths(value: object, name: str) -> list[str]:
     """Validate the option `name`, which must be None or a list of paths, and return the paths as strings."""
-    if given is None:
+    if value is None:
         return []
-    if isinstance(given, str | os.PathLike | Mapping) or not isinstance(given, Iterable):
-        raise InvalidRequest(f"expected a list of paths, not {given!r}", field=name)
-    return [str(path) for path in given]
+    if isinstance(value, str | os.PathLike | Mapping) or not isinstance(value, Iterable):
+        raise InvalidRequest(f"expected a list of paths, not {value!r}", field=name)
+    return [str(path) for path in value]
 
 
 class _Layout(NamedTuple):
@@ -283,28 +285,28 @@ class _Layout(NamedTuple):
     @property
     def start(self) -> str:
         """The task's working directory, relative to its files."""
-        return self._in_project(self.directory) or ""
+        return self._relative_to_project(self.directory) or ""
 
     def source(self, path: str) -> Source:
         """Resolve a user-specified path to its local path and its name in the task's directory.
 
         A path inside the project keeps its relative position. Any other path arrives in the task's working directory.
         """
-        whole = os.path.join(self.directory, path)
-        name = self._in_project(whole)
+        full_path = os.path.join(self.directory, path)
+        name = self._relative_to_project(full_path)
         if name is None:
-            name = f"{self.start}/{_arriving_name(path)}".strip("/")
-        return Source(os.path.normpath(whole) if name and ".." not in path else whole, name)
+            name = f"{self.start}/{_name_on_worker(path)}".strip("/")
+        return Source(os.path.normpath(full_path) if name and ".." not in path else full_path, name)
 
-    def _in_project(self, path: str) -> str | None:
+    def _relative_to_project(self, path: str) -> str | None:
         """Return the path relative to the project root, with forward slashes, or None if it is not in a project."""
-        normal = PurePath(os.path.normpath(path))
-        if self.root and normal.is_relative_to(self.root):
-            return "/".join(normal.relative_to(self.root).parts)
+        normalized = PurePath(os.path.normpath(path))
+        if self.root and normalized.is_relative_to(self.root):
+            return "/".join(normalized.relative_to(self.root).parts)
         return None
 
 
-def _arriving_name(path: str) -> str:
+def _name_on_worker(path: str) -> str:
     """Return the name under which a sent path arrives in the task's working directory.
 
     As in `rsync -R`, a relative path keeps its name, or its part after `/./`. An absolute path, or one that begins with
@@ -316,7 +318,7 @@ def _arriving_name(path: str) -> str:
     return "/".join(rest.parts)
 
 
-def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str, FileSet]:
+def _collect_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str, FileSet]:
     """Collect the files of each `data` source, keyed by the path of the task's symlink to them.
 
     Raises InvalidRequest if a source has no name, has a duplicate name, or contains one of the `sent` sources.
@@ -329,6 +331,6 @@ def _shared_data(sources: Iterable[Source], sent: Iterable[Source]) -> dict[str,
             raise InvalidRequest(f"two paths in --data have the name {source.name!r}: rename one")
         shared[source.name] = FileSet(is_filtered=False)
         shared[source.name].add(Source(source.path, source.name.rpartition("/")[2]))
-    if doubled := [source.name for source in sent if is_within(source.name, shared)]:
-        raise InvalidRequest(f"{min(doubled)} is in both --data and --send: specify it only once")
+    if duplicates := [source.name for source in sent if is_within(source.name, shared)]:
+        raise InvalidRequest(f"{min(duplicates)} is in both --data and --send: specify it only once")
     return shared

@@ -15,7 +15,7 @@ from taskd.files.archive import Sink
 OnBytes = Callable[[int, int], object]
 
 
-class _GivenUp(Exception):
+class _TransferAborted(Exception):
     """The transfer that an upload belongs to has failed."""
 
 
@@ -26,11 +26,13 @@ class FilesChanged(InvalidRequest):
 class UploadBody:
     """An upload body with a declared size. Raises `too_long_error` instead of exceeding it."""
 
-    def __init__(self, connection: Sink, size: int, too_long: Exception, on_sent: Callable[[int], object]) -> None:
+    def __init__(
+        self, connection: Sink, size: int, too_long_error: Exception, on_sent: Callable[[int], object]
+    ) -> None:
         self.sent_bytes = 0
         self._connection = connection
         self._size = size
-        self._too_long_error = too_long
+        self._too_long_error = too_long_error
         self._on_sent = on_sent
 
     def write(self, data: bytes, /) -> None:
@@ -50,7 +52,7 @@ class TransferProgress:
         self._on_bytes = on_bytes
         self._moved_bytes = 0
         self._bytes_by_archive: dict[str, int] = {}
-        self._has_ended = False
+        self._is_closed = False
         self._lock = threading.Lock()
 
     def update(self, name: str, moved_bytes: int) -> None:
@@ -59,8 +61,8 @@ class TransferProgress:
         Raises _TransferAborted if the transfer is already closed. That stops an upload still running in another thread.
         """
         with self._lock:
-            if self._has_ended:
-                raise _GivenUp
+            if self._is_closed:
+                raise _TransferAborted
             self._moved_bytes += moved_bytes - self._bytes_by_archive.get(name, 0)
             self._bytes_by_archive[name] = moved_bytes
             self._on_bytes(self._moved_bytes, self._total_bytes)
@@ -70,22 +72,22 @@ class TransferProgress:
 
     def __exit__(self, *error: object) -> None:
         with self._lock:
-            self._has_ended = True
+            self._is_closed = True
             self._on_bytes(0, 0)
 
 
-def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
+def upload_concurrently(upload: Callable[[str], None], names: Sequence[str]) -> None:
     """Call `upload` for each name, two at a time, and raise the first error.
 
     One archive is packed and sent while the leader fsyncs and replicates the other. A thread pool would prevent the
     process from exiting on Ctrl-C until its uploads had received responses.
     """
-    waiting = deque(names)
+    pending = deque(names)
     errors: list[BaseException] = []
 
-    def upload_some() -> None:
+    def upload_remaining() -> None:
         try:
-            while not errors and (name := _pop_next(waiting)):
+            while not errors and (name := _pop_next(pending)):
                 upload(name)
         except BaseException as error:
             errors.append(error)
@@ -93,11 +95,11 @@ def two_at_a_time(upload: Callable[[str], None], names: Sequence[str]) -> None:
     if len(names) == 1:
         upload(names[0])
         return
-    other = threading.Thread(target=upload_some, name="taskd-upload", daemon=True)
-    other.start()
-    upload_some()
-    while not errors and other.is_alive():
-        other.join(WAIT_STEP_S)
+    helper_thread = threading.Thread(target=upload_remaining, name="taskd-upload", daemon=True)
+    helper_thread.start()
+    upload_remaining()
+    while not errors and helper_thread.is_alive():
+        helper_thread.join(WAIT_STEP_S)
     if errors:
         raise errors[0]
 

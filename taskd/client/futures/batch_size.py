@@ -7,9 +7,9 @@ from statistics import median
 
 # The target duration of a task: long enough to hide the round trip to the worker, and short enough that all slots
 # finish together.
-TASK_S = 0.2
-TASK_STDERR_BYTES = 64 << 10  # Target stderr size per task, far below the size at which a worker truncates it.
-RECENT = 8
+TARGET_TASK_S = 0.2
+TARGET_STDERR_BYTES = 64 << 10  # Target stderr size per task, far below the size at which a worker truncates it.
+RECENT_TASKS = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
 PAUSES = 3
@@ -27,8 +27,8 @@ class BatchSizer:
         self._slots = slots
         self._fixed_size = fixed_size
         self._size = 1  # number of calls in the most recently finished task
-        self._call_s: deque[float] = deque(maxlen=RECENT)  # seconds per call in the most recent tasks
-        self.open_calls = 0  # unfinished calls from `submit`
+        self._call_s: deque[float] = deque(maxlen=RECENT_TASKS)  # seconds per call in the most recent tasks
+        self.unfinished_calls = 0  # unfinished calls from `submit`
         self._submit_tasks = 0  # tasks created for calls from `submit`
 
     @property
@@ -36,7 +36,7 @@ class BatchSizer:
         """The maximum number of tasks in flight."""
         return 4 * self._slots
 
-    def next_size(self, left: int) -> int:
+    def next_size(self, remaining: int) -> int:
         """Return the number of calls for the next task, given that `remaining` calls are left.
 
         A task takes only a small share of them, so that all slots stay busy even if the calls turn out to be slow.
@@ -45,11 +45,11 @@ class BatchSizer:
             return self._fixed_size
         if not self._call_s:
             return 1
-        wanted = TASK_S / max(median(self._call_s), 1e-9)
-        bounded = min(max(wanted, self._size / SHRINKAGE_MAX), self._size * GROWTH_MAX, left / (2 * self._slots))
+        desired = TARGET_TASK_S / max(median(self._call_s), 1e-9)
+        bounded = min(max(desired, self._size / SHRINKAGE_MAX), self._size * GROWTH_MAX, remaining / (2 * self._slots))
         return max(1, int(bounded))
 
-    def pause_s(self) -> float:
+    def next_pause_s(self) -> float:
         """Count one more task for `submit`, and return how long it should first wait for the previous task.
 
         This is 0, except for PAUSES short pauses early on. Without them, a loop of `submit` would create thousands of
@@ -58,12 +58,12 @@ class BatchSizer:
         if self._fixed_size is not None:
             return 0.0
         self._submit_tasks += 1
-        period, rest = divmod(self._submit_tasks, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
-        return PAUSE_S if rest == 0 and period <= PAUSES else 0.0
+        period, remainder = divmod(self._submit_tasks, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
+        return PAUSE_S if remainder == 0 and period <= PAUSES else 0.0
 
-    def on_ended(self, size: int, took_s: float, stderr_bytes: int = 0) -> None:
+    def on_finished(self, size: int, duration_s: float, stderr_bytes: int = 0) -> None:
         """Record that a task with `size` calls took `duration_s` seconds."""
         # Calls with a lot of stderr output count as slow.
-        took_s = max(took_s, TASK_S * stderr_bytes / TASK_STDERR_BYTES)
+        duration_s = max(duration_s, TARGET_TASK_S * stderr_bytes / TARGET_STDERR_BYTES)
         self._size = size
-        self._call_s.append(took_s / size)
+        self._call_s.append(duration_s / size)

@@ -56,7 +56,7 @@ class CallBatch(futures.Future[Outcomes]):
     def add(self, call: PickledCall, size_max: int, future: Future[Any] | None = None) -> bool:
         """Add a call. Return False if the batch is closed or full, or the call is incompatible with the others."""
         with self._lock:
-            if self._is_closed or (self._calls and not self._can_take(call, size_max)):
+            if self._is_closed or (self._calls and not self._can_add(call, size_max)):
                 return False
             self._calls.append(call)
             self._blobs.update(call.arguments.blobs())
@@ -64,10 +64,10 @@ class CallBatch(futures.Future[Outcomes]):
             if future is not None:
                 future.batch = self
                 self._futures.append(future)
-                self.sizer.open_calls += 1
+                self.sizer.unfinished_calls += 1
         return True
 
-    def _can_take(self, call: PickledCall, size_max: int) -> bool:
+    def _can_add(self, call: PickledCall, size_max: int) -> bool:
         """Whether a call has the same function and global variables as the others, and fits the batch's limits."""
         first = self._calls[0]
         if call.function != first.function or call.variables is not first.variables:
@@ -88,15 +88,15 @@ class CallBatch(futures.Future[Outcomes]):
         with self._lock:
             is_removed = not self._is_closed and future in self._futures
             if is_removed:
-                place = self._futures.index(future)
-                del self._futures[place], self._calls[place]
-                self.sizer.open_calls -= 1
+                position = self._futures.index(future)
+                del self._futures[position], self._calls[position]
+                self.sizer.unfinished_calls -= 1
             elif self._is_closed and future in self._futures:
                 self._cancelled.add(future)
-            is_unwanted = bool(self._futures) and len(self._cancelled) == len(self._futures)
+            is_fully_cancelled = bool(self._futures) and len(self._cancelled) == len(self._futures)
         if is_removed:
             future.set_running_or_notify_cancel()
-        if is_unwanted:
+        if is_fully_cancelled:
             self.cancel()
 
     def cancel(self) -> bool:
@@ -106,32 +106,32 @@ class CallBatch(futures.Future[Outcomes]):
             self._on_cancel(self)
         return is_cancelled
 
-    def finish(self, ending: Outcomes | BaseException | None) -> None:
+    def finish(self, outcome: Outcomes | BaseException | None) -> None:
         """Resolve this batch and the futures of its calls, and release their pickles.
 
         `outcome` is the calls' outcomes, one error for all of them, or None if the task was cancelled.
         """
         with self._lock:
             self._is_closed = True
-            if self._calls and isinstance(ending, TaskFailed):
+            if self._calls and isinstance(outcome, TaskFailed):
                 self._calls[0].variables.has_failed = True
-            waiting = self._futures
+            pending_futures = self._futures
             self._futures = []
             self._cancelled = set()
             self._calls = []
             self._blobs = set()
             self.task_blobs = []
-            self.sizer.open_calls -= len(waiting)
-        if ending is None:
+            self.sizer.unfinished_calls -= len(pending_futures)
+        if outcome is None:
             futures.Future.cancel(self)  # Our override of `cancel` would try to stop the task again.
-        elif isinstance(ending, Outcomes):
-            self.sizer.on_ended(len(ending), ending.took_s, ending.stderr_bytes)
+        elif isinstance(outcome, Outcomes):
+            self.sizer.on_finished(len(outcome), outcome.duration_s, outcome.stderr_bytes)
         if self.set_running_or_notify_cancel():
-            if isinstance(ending, Outcomes):
-                self.set_result(ending)
+            if isinstance(outcome, Outcomes):
+                self.set_result(outcome)
             else:
-                self.set_exception(ending)
-        for future in waiting:
+                self.set_exception(outcome)
+        for future in pending_futures:
             self._finish_call(future)
 
     def _finish_call(self, future: Future[Any]) -> None:

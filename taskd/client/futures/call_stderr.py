@@ -7,9 +7,9 @@ from base64 import b64decode
 from contextlib import suppress
 
 from taskd.client import Client
-from taskd.client.answers import Result
 from taskd.client.arrays import short_id
 from taskd.client.errors import TaskdError
+from taskd.client.responses import Result
 
 
 def print_stderr(result: Result, client: Client) -> None:

@@ -24,7 +24,7 @@ from taskd.client.futures.executor_files import upload_files
 from taskd.client.futures.main_program import MainProgram
 from taskd.client.futures.manager_thread import ManagerThread
 from taskd.client.futures.map_calls import MapCalls
-from taskd.client.futures.module_upload import OwnModules
+from taskd.client.futures.module_upload import UserModules
 from taskd.client.futures.serialization import (
     ARGUMENTS_BYTES_MAX,
     FUNCTION_BYTES_MAX,
@@ -109,7 +109,7 @@ class Executor(futures.Executor):
             task_options["limits"] = [*task_options.get("limits", ()), f"own/executor-{executor_id[:8]}:{max_workers}"]
         # Timeouts and retries apply to a whole task, so with these options each call gets its own task.
         self._batch_size = 1 if task_options.get("timeout") or task_options.get("retries") else None
-        self._workers_wanted = max_workers
+        self._requested_workers = max_workers
         self._max_workers = 1  # Dask reads this attribute.
         self._client = Client(socket, access=access, retry_timeout=RETRY_TIMEOUT_S)
         try:
@@ -129,7 +129,7 @@ class Executor(futures.Executor):
         }
         self._blobs = BlobCache()
         self._main_program = MainProgram(self._blobs)
-        self._codec = TaskCodec(self._client.files, self._blobs, OwnModules(ship, files.root), files, params)
+        self._codec = TaskCodec(self._client.files, self._blobs, UserModules(ship, files.root), files, params)
         may_run_twice = task_options.get("on_lost") != "fail"
         self._manager = ManagerThread(self._client, self._codec, executor_id, may_run_twice=may_run_twice)
         self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
@@ -156,7 +156,7 @@ class Executor(futures.Executor):
         self._check_usable()
         future = Future[Value]()
         try:
-            call = self._prepare(fn, checks_large_variables=self._manager.is_idle)(args, kwargs)
+            call = self._make_call_pickler(fn, should_check_large_variables=self._manager.is_idle)(args, kwargs)
         except (Exception, SystemExit) as error:  # An object that cannot be pickled may raise anything.
             future.set_exception(error)
         else:
@@ -204,7 +204,7 @@ class Executor(futures.Executor):
         if self._batch_size and chunksize not in (None, self._batch_size):
             raise ValueError("`timeout` and `retries` apply to each call, so calls cannot share a task: drop chunksize")
         self._update_max_workers()
-        pickle_call = self._prepare(fn, checks_large_variables=True)
+        pickle_call = self._make_call_pickler(fn, should_check_large_variables=True)
         sizer = BatchSizer(self._max_workers, chunksize or self._batch_size)
         calls = MapCalls(zip(*iterables, strict=False), pickle_call, self._manager, sizer, timeout)
         calls.read(buffersize or math.inf)
@@ -222,9 +222,9 @@ class Executor(futures.Executor):
             self._manager.cancel_queued()
         self._manager.close(wait)
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         self._is_shut_down = True
-        self._manager.close(wait=True, is_interrupted=kind is KeyboardInterrupt)
+        self._manager.close(wait=True, is_interrupted=exc_type is KeyboardInterrupt)
 
     def _check_usable(self) -> None:
         if self._manager.is_forked:
@@ -242,28 +242,28 @@ class Executor(futures.Executor):
         Raises InvalidRequest if there are workers, but none has our version of Python.
         """
         workers = [node for node in self._client.nodes() if node.slots]
-        able = workers
+        eligible = workers
         if self._label:
-            able = [node for node in workers if self._label in node.labels]
-        if workers and not able:
+            eligible = [node for node in workers if self._label in node.labels]
+        if workers and not eligible:
             labels = {label for node in workers for label in node.labels if label.startswith("python.")}
             versions = ", ".join(sorted(label.removeprefix("python.") for label in labels))
             raise InvalidRequest(
                 f"no worker has Python {self._version}; they have {versions or 'none'}. Is your "
                 "environment on a shared disk? Executor(python=sys.executable)"
             )
-        if slots := sum(node.slots for node in able):  # A new leader briefly knows of no workers.
-            self._max_workers = min(slots, self._workers_wanted or slots)
+        if slots := sum(node.slots for node in eligible):  # A new leader briefly knows of no workers.
+            self._max_workers = min(slots, self._requested_workers or slots)
 
     # -- From calls to batches -----------------------------------------------------------------------------------------
 
-    def _prepare(self, fn: Callable[..., Any], *, checks_large_variables: bool) -> PickleCall:
+    def _make_call_pickler(self, fn: Callable[..., Any], *, should_check_large_variables: bool) -> PickleCall:
         """Pickle a function, and return a function that pickles its calls.
 
         `should_check_large_variables` also detects in-place changes to large globals, which requires hashing them.
         """
         self._prepare_initializer()
-        self._main_program.look_for_changes(in_large_variables=checks_large_variables)
+        self._main_program.check_for_changes(in_large_variables=should_check_large_variables)
         # `func` is the function inside a `functools.partial`. A callable object is named after its class.
         name = str(getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__))
         function, function_names, _ = self._pickle(fn, FUNCTION_BYTES_MAX)
@@ -301,11 +301,11 @@ class Executor(futures.Executor):
         last_batch, last_function = self._last_batch or (None, None)
         if last_batch is not None and last_function == call.function:
             sizer = last_batch.sizer
-            if last_batch.add(call, size_max=sizer.next_size(sizer.open_calls), future=future):
+            if last_batch.add(call, size_max=sizer.next_size(sizer.unfinished_calls), future=future):
                 return
             # Batches grow only after results have shown that the calls are short. So wait for a result a few times
             # early on. Otherwise a fast loop of `submit` would first make thousands of batches with one call each.
-            if pause_s := sizer.pause_s():
+            if pause_s := sizer.next_pause_s():
                 futures.wait([last_batch], timeout=pause_s)
         else:
             sizer = BatchSizer(self._max_workers, self._batch_size)
@@ -330,18 +330,18 @@ def _check_pool_arguments(
 
 def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
     """Return the options common to all tasks, in API format. Raises TypeError and ValueError."""
-    given = {name: value for name, value in options.items() if value is not None}
+    specified = {name: value for name, value in options.items() if value is not None}
     for name, advice in UNSUPPORTED_OPTIONS.items():
-        if name in given:
+        if name in specified:
             raise TypeError(f"an Executor does not have the option `{name}`: {advice}")
-    if "/" in python and "software" in given:
+    if "/" in python and "software" in specified:
         raise ValueError("`python` and `software` both choose the interpreter: pass only one of them")
-    if python and given.get("project"):
+    if python and specified.get("project"):
         raise ValueError("`python` and `project` both choose the interpreter: pass only one of them")
-    file_option = next((name for name in task_inputs.OPTIONS if given.get(name)), "")
-    if file_option and given.get("cwd"):
+    file_option = next((name for name in task_inputs.OPTIONS if specified.get(name)), "")
+    if file_option and specified.get("cwd"):
         raise ValueError(f"sent files arrive in a scratch directory: pass either `{file_option}` or `cwd`")
-    checked = {"umask": current_umask(), **parent_field(), **submission.checked(given)}
+    validated = {"umask": current_umask(), **parent_field(), **submission.validate_options(specified)}
     if not file_option:
-        checked["submit_dir"] = current_directory()
-    return checked
+        validated["submit_dir"] = current_directory()
+    return validated

@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 from taskd.client.files.task_files import TaskFiles
-from taskd.client.files.task_inputs import TaskInputs, warn_of_notes
+from taskd.client.files.task_inputs import TaskInputs, warn_about_notes
 from taskd.client.project.choice import EnvironmentChoice
 from taskd.errors import InvalidRequest
 
@@ -30,10 +30,10 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
     Raises TaskdError, OSError.
     """
     files.choice = EnvironmentChoice(python)
-    found: list[TaskInputs] = []
-    task_options = files.named(options, command=sys.argv[:1], on_inputs=found.append)
-    for inputs in found:
-        warn_of_notes(inputs)
+    gathered: list[TaskInputs] = []
+    task_options = files.named(options, command=sys.argv[:1], on_inputs=gathered.append)
+    for inputs in gathered:
+        warn_about_notes(inputs)
     send = task_options.pop("send", [])
     archives = [*send, *(name for parts in task_options.get("data", {}).values() for name in parts)]
     project = task_options.get("project", {})
@@ -47,7 +47,7 @@ def upload_files(files: TaskFiles, options: Mapping[str, Any], python: str) -> E
         archives.append(project["environment"])
     for name in archives:
         files.upload(name)
-    root = found[0].root if found else ""
+    root = gathered[0].root if gathered else ""
     import_paths = [os.path.abspath(import_path) for import_path in sys.path]
     project_paths = [import_path for import_path in import_paths if is_in_project(import_path, root)]
     return ExecutorFiles(

@@ -21,7 +21,7 @@ from typing import Any
 from msgspec import Struct
 
 from taskd.client.futures.blobs import BlobCache
-from taskd.client.futures.module_upload import loaded_own_modules
+from taskd.client.futures.module_upload import loaded_user_modules
 from taskd.client.futures.serialization import (
     FUNCTION_BYTES_MAX,
     CallPickler,
@@ -76,7 +76,7 @@ class MainProgram:
             self._initializer_variables = {name: variable.value for name, variable in snapshot.variables.items()}
             return snapshot
 
-    def look_for_changes(self, *, in_large_variables: bool) -> None:
+    def check_for_changes(self, *, in_large_variables: bool) -> None:
         """Drop the current snapshot if the main program changed one of its variables, or a task that used it failed.
 
         Reassignment is always detected. In-place changes are detected by hashing, which is done for large variables
@@ -85,16 +85,16 @@ class MainProgram:
         with self._lock:
             if self._current_snapshot.has_failed:
                 self._current_snapshot = NO_VARIABLES
-            present = main_globals()
+            current_globals = main_globals()
             for name, value in list(self._initializer_variables.items()):
-                if isinstance(value, FunctionType | type) and present.get(name, value) is not value:
+                if isinstance(value, FunctionType | type) and current_globals.get(name, value) is not value:
                     del self._initializer_variables[name]  # A notebook cell was rerun.
                     self._redefined_names.add(name)
                     self._current_snapshot = NO_VARIABLES
             for name, variable in self._current_snapshot.variables.items():
-                value = present.get(name, _UNDEFINED)
+                value = current_globals.get(name, _UNDEFINED)
                 is_compared = variable.is_small or in_large_variables
-                if value is not variable.value or (is_compared and _inspect(value).digest != variable.digest):
+                if value is not variable.value or (is_compared and _fingerprint(value).digest != variable.digest):
                     self._current_snapshot = NO_VARIABLES
                     break
 
@@ -112,7 +112,7 @@ class MainProgram:
 
         One pickler writes all variables, so objects that they share stay shared.
         """
-        present = main_globals()
+        current_globals = main_globals()
         output = PickleOutput(self._blobs)
         pickler = _VariablePickler(output, self._initializer_variables)
         pickler.names.update(names)
@@ -120,23 +120,25 @@ class MainProgram:
         try:
             # Pickling a function adds the names that it uses.
             while missing := sorted(pickler.names - values.keys() - self._initializer_variables.keys()):
-                values |= {name: present.get(name, _UNDEFINED) for name in missing}
+                values |= {name: current_globals.get(name, _UNDEFINED) for name in missing}
                 pickler.dump({name: values[name] for name in missing if values[name] is not _UNDEFINED})
             pickler.dump(None)
         except Exception as error:  # An object that cannot be pickled may raise anything.
-            raise pickle.PicklingError(_explain(error, pickler.names - self._initializer_variables.keys())) from error
-        variables = {name: _inspect(value) for name, value in values.items()}
+            raise pickle.PicklingError(
+                _describe_pickling_error(error, pickler.names - self._initializer_variables.keys())
+            ) from error
+        variables = {name: _fingerprint(value) for name, value in values.items()}
         return VariableSnapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
 
 
-def _explain(error: Exception, names: Set[str]) -> str:
+def _describe_pickling_error(error: Exception, names: Set[str]) -> str:
     """Return the message for a pickling error in these globals, listing those that cannot be pickled."""
-    present = main_globals()
-    defined = sorted(name for name in names if name in present)
-    culprits = [repr(name) for name in defined if not _inspect(present[name]).digest]
-    which = f"the global variable {', '.join(culprits)}" if culprits else "a global variable"
+    current_globals = main_globals()
+    defined = sorted(name for name in names if name in current_globals)
+    culprits = [repr(name) for name in defined if not _fingerprint(current_globals[name]).digest]
+    subject = f"the global variable {', '.join(culprits)}" if culprits else "a global variable"
     return (
-        f"{which} of the main program cannot be sent to other machines: {error}. Create it inside the function or in "
+        f"{subject} of the main program cannot be sent to other machines: {error}. Create it inside the function or in "
         "an `initializer`, or put it into a module"
     )
 
@@ -144,17 +146,17 @@ def _explain(error: Exception, names: Set[str]) -> str:
 class _VariablePickler(CallPickler):
     """Pickles the functions and classes of the main program by value, and the initializer's variables by name."""
 
-    def __init__(self, output: PickleOutput, fixed: Mapping[str, object]) -> None:
+    def __init__(self, output: PickleOutput, initializer_variables: Mapping[str, object]) -> None:
         super().__init__(output.file, output.on_buffer)
-        self._initializer_variables = fixed
+        self._initializer_variables = initializer_variables
         self._references: dict[int, object] = {**_imported_objects()}
-        self._references |= {id(value): name for name, value in fixed.items()}
+        self._references |= {id(value): name for name, value in initializer_variables.items()}
 
     def persistent_id(self, value: object) -> object:
         """Pickle hook: return a reference to an object that the remote process already has, or None."""
         return self._references.get(id(value))
 
-    def brings_value_of(self, name: str) -> bool:
+    def pickles_value_of(self, name: str) -> bool:
         """Whether this global is pickled along with a function that uses it: always, unless it is the initializer's.
 
         The function may run before the snapshot has finished loading, as `__init_subclass__` does.
@@ -198,20 +200,20 @@ class _Digest:
         return False
 
 
-def _inspect(value: object) -> Variable:
+def _fingerprint(value: object) -> Variable:
     """Compute the digest of a variable. The digest is empty if the value cannot be pickled."""
     if value is _UNDEFINED or isinstance(value, ModuleType):
         return Variable(value, b"no contents", is_small=True)
     digest = _Digest()
     try:
-        if (contents := _contents(value)) is not None:
+        if (contents := _mutable_parts(value)) is not None:
             _DigestPickler(digest, digest.on_buffer).dump(contents)
     except Exception:  # An object that cannot be pickled may raise anything.
         return Variable(value, b"", is_small=True)
     return Variable(value, digest.hash.digest(), digest.size <= SMALL_BYTES_MAX)
 
 
-def _contents(value: Any) -> object:
+def _mutable_parts(value: Any) -> object:
     """Return the parts of a value that can change in place, for its digest, or None if there are none.
 
     That is the value itself, except for functions and classes of the main program, of which pickle would write only the
@@ -227,7 +229,7 @@ def _contents(value: Any) -> object:
         if is_reserved(name):
             continue
         if isinstance(attribute, type) and attribute.__qualname__ == f"{value.__qualname__}.{name}":
-            contents[name] = _contents(attribute)
+            contents[name] = _mutable_parts(attribute)
         elif hasattr(type(attribute), "__get__"):
             contents[name] = id(attribute)
         else:
@@ -242,25 +244,25 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
     with the contents of the copy, so that it stays shared there too.
     """
     in_main = {id(value) for value in main_globals().values()}
-    modules = loaded_own_modules()
-    found: dict[int, tuple[str, str, object]] = {}
+    modules = loaded_user_modules()
+    shared: dict[int, tuple[str, str, object]] = {}
     for module_name, module in modules.items():
         for name, value in list(vars(module).items()):
-            if id(value) not in in_main or id(value) in found:
+            if id(value) not in in_main or id(value) in shared:
                 continue
-            if not is_reserved(name) and _is_plain(value, modules):
+            if not is_reserved(name) and _has_simple_state(value, modules):
                 # An object that cannot be copied cannot be pickled either. That is reported if a call needs it.
                 with suppress(Exception):
-                    found[id(value)] = module_name, name, copy.copy(value)
-    return found
+                    shared[id(value)] = module_name, name, copy.copy(value)
+    return shared
 
 
-def _is_plain(value: object, own_modules: Mapping[str, ModuleType]) -> bool:
+def _has_simple_state(value: object, user_modules: Mapping[str, ModuleType]) -> bool:
     """Whether the whole state of an object is in its items or its `__dict__`."""
-    kind = type(value)
-    if kind in (dict, list, set, object, SimpleNamespace):
+    value_type = type(value)
+    if value_type in (dict, list, set, object, SimpleNamespace):
         return True
-    for cls in kind.__mro__[:-1]:  # The last class is `object`.
-        if cls.__module__ not in own_modules or "__slots__" in vars(cls):
+    for cls in value_type.__mro__[:-1]:  # The last class is `object`.
+        if cls.__module__ not in user_modules or "__slots__" in vars(cls):
             return False
-    return not hasattr(kind, "__setstate__")
+    return not hasattr(value_type, "__setstate__")

@@ -17,7 +17,6 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from taskd.client import Client, endpoints
-from taskd.client.answers import Result, decode_explanation, decode_wait_line
 from taskd.client.arrays import short_id
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
@@ -26,10 +25,11 @@ from taskd.client.futures.call_stderr import print_stderr
 from taskd.client.futures.outcomes import InitializerRaised, Outcomes, error_of_task
 from taskd.client.futures.task_codec import TaskCodec
 from taskd.client.ids import new_id
-from taskd.client.request import ENDLESS, FULL_DELAY_S, Deadline
+from taskd.client.request import NO_DEADLINE, OVERLOADED_DELAY_S, Deadline
+from taskd.client.responses import Result, decode_explanation, decode_wait_line
 from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable
-from taskd.client.submission import groups_of
+from taskd.client.submission import chunk_ids
 
 Value = TypeVar("Value")
 
@@ -40,7 +40,7 @@ SUBMISSIONS_MAX = 10  # Maximum submissions of one batch, if the cluster keeps l
 # briefly go to the former leader.
 RESUBMIT_PAUSE_S = 0.5
 # Timeout of the request that stops the processes. If it fails, idle processes exit on their own after a minute.
-END_PROCESSES_S = 3.0
+SHUTDOWN_TIMEOUT_S = 3.0
 
 
 class ManagerThread:
@@ -146,8 +146,8 @@ class ManagerThread:
         """Ask the cluster to stop this Executor's processes and release its files. Then close the client."""
         if self._has_submitted and not self._closed.is_set():
             with suppress(TaskdError, TimeoutError):
-                call = endpoints.end_executor(self._executor_id)
-                self._client.transport.request(call, Deadline(END_PROCESSES_S))
+                request = endpoints.shutdown_executor(self._executor_id)
+                self._client.transport.request(request, Deadline(SHUTDOWN_TIMEOUT_S))
                 self._codec.release_all_files()
         self._client.close()
         self._closed.set()
@@ -176,25 +176,25 @@ class ManagerThread:
                 batch.cancel()
         self._codec.release_unused_files()
         with self.lock:
-            new = self._batches_to_submit
+            new_batches = self._batches_to_submit
             self._batches_to_submit = []
             cancelled = self._batches_to_cancel
             self._batches_to_cancel = []
-            cancels_queued = self._must_cancel_queued
+            should_cancel_queued = self._must_cancel_queued
             self._must_cancel_queued = False
-            if not (self._in_flight or new or cancelled):
+            if not (self._in_flight or new_batches or cancelled):
                 self._close_streams(self._streams)  # The remaining streams wait only for cancelled tasks.
                 self._thread = None
                 self._wakeup_socket = None
                 if self._is_closing:
                     self._clean_up()
                 return False
-        self._submit(new)
-        if cancels_queued:
+        self._submit(new_batches)
+        if should_cancel_queued:
             self._cancel_tasks(self._unsubmitted_batches())
         self._open_streams()
         self._cancel_tasks(cancelled)
-        if cancels_queued:
+        if should_cancel_queued:
             self._cancel_queued_tasks()
         return True
 
@@ -202,7 +202,7 @@ class ManagerThread:
         """Turn batches into tasks, and group these into requests. `_open_streams` then sends the requests."""
         tasks = {batch.task_id: task for batch in batches if (task := self._encode(batch))}
         ids = iter(tasks)
-        self._add_streams(Chunk([*islice(ids, count)], body) for count, body in endpoints.lists_of(tasks.values()))
+        self._add_streams(Chunk([*islice(ids, count)], body) for count, body in endpoints.batch_bodies(tasks.values()))
 
     def _encode(self, batch: CallBatch) -> bytes:
         """Upload the files of a batch, register it as in flight, and return the JSON of its task.
@@ -238,7 +238,7 @@ class ManagerThread:
         open_streams = [stream for stream in self._streams if stream.is_open]
         if len(open_streams) > STREAMS_MAX:
             self._close_streams(open_streams)
-            self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
+            self._add_streams(chunk_ids(chain.from_iterable(stream.pending_ids for stream in open_streams)))
         for stream in [*self._streams]:
             if time.monotonic() >= self._paused_until:
                 self._try_stream(stream, stream.open)
@@ -251,20 +251,20 @@ class ManagerThread:
 
     def _cancel_tasks(self, batches: list[CallBatch]) -> None:
         """Finish these batches as cancelled, and cancel their tasks."""
-        ended = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
-        for batch in ended:
+        cancelled = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
+        for batch in cancelled:
             self._finish(batch, None)
-        if ended_ids := {batch.task_id for batch in ended}:
+        if cancelled_ids := {batch.task_id for batch in cancelled}:
             for stream in self._streams:  # The daemon cannot cancel a task that it has not accepted yet.
-                stream.withdraw(ended_ids)
+                stream.withdraw(cancelled_ids)
             self._close_streams([stream for stream in self._streams if stream.is_done])
         with suppress(TaskdError):
-            self._client.cancel(batch.task_id for batch in ended)
+            self._client.cancel(batch.task_id for batch in cancelled)
 
     def _cancel_queued_tasks(self) -> None:
         """Ask the cluster to cancel the tasks that have not started. Their results then arrive as usual."""
         with suppress(TaskdError):
-            for group in groups_of(self._in_flight):
+            for group in chunk_ids(self._in_flight):
                 self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
@@ -279,10 +279,10 @@ class ManagerThread:
             may_sleep = bool(self._in_flight) and not has_work
             self._wakeup_socket = writer if may_sleep else None
         timeout_s = self._sleep_s() if may_sleep else 0.0
-        fell_asleep_at = time.monotonic()
+        sleep_started_at = time.monotonic()
         ready = readable(self._streams, timeout_s, reader)
-        if timeout_s == SILENCE_S and not ready and time.monotonic() - fell_asleep_at >= SILENCE_S:
-            self._explain_waiting()
+        if timeout_s == SILENCE_S and not ready and time.monotonic() - sleep_started_at >= SILENCE_S:
+            self._warn_if_unschedulable()
         for stream in ready:
             for result in self._try_stream(stream, stream.read) or ():
                 if (batch := self._in_flight.pop(result.id, None)) is not None:
@@ -292,20 +292,20 @@ class ManagerThread:
     def _sleep_s(self) -> float:
         """Return how long to sleep: until a stream must be reopened, or `_warn_if_unschedulable` is due."""
         if not all(stream.is_open for stream in self._streams):
-            return FULL_DELAY_S
+            return OVERLOADED_DELAY_S
         return SILENCE_S
 
-    def _explain_waiting(self) -> None:
+    def _warn_if_unschedulable(self) -> None:
         """Warn if no machine can run the tasks. Otherwise the program would wait forever without a message."""
         task_id = next(iter(self._in_flight))
         try:
-            why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
+            explanation = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
         except TaskdError:
             return
-        if why.reason not in ("NoHandler", "NoMatchingNode"):
+        if explanation.reason not in ("NoHandler", "NoMatchingNode"):
             self._last_warning = ""
             return
-        warning = f"taskd: task {short_id(task_id)} is waiting: {why.text}"
+        warning = f"taskd: task {short_id(task_id)} is waiting: {explanation.text}"
         if warning != self._last_warning:
             self._last_warning = warning
             logging.getLogger("taskd").warning(warning)
@@ -323,7 +323,7 @@ class ManagerThread:
             self._on_outcomes(batch, result)
         elif result.error is not None and result.error.type == "NoInputs":
             self._codec.on_files_lost(None)
-            self._send_again(batch, error_of_task(result), is_new_task=True)
+            self._resubmit(batch, error_of_task(result), is_new_task=True)
         else:
             self._on_task_error(batch, error_of_task(result))
 
@@ -333,7 +333,7 @@ class ManagerThread:
             outcomes = self._codec.decode(result)
         except Exception as error:
             if isinstance(error, TaskdError) and self._may_run_twice:  # The results file is lost.
-                self._send_again(batch, error, is_new_task=True)
+                self._resubmit(batch, error, is_new_task=True)
             else:
                 self._finish(batch, error)
         else:
@@ -349,16 +349,16 @@ class ManagerThread:
                 self._client.cancel(others)
         self._finish(batch, error)
 
-    def _try_stream(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
+    def _try_stream(self, stream: ResultStream[Result], operation: Callable[[], Value]) -> Value | None:
         """Open or read a stream. Return None if the daemon rejected the request."""
         try:
-            return call()
+            return operation()
         except ApiError as error:
             if error.code == "overloaded":
-                self._paused_until = time.monotonic() + FULL_DELAY_S
+                self._paused_until = time.monotonic() + OVERLOADED_DELAY_S
             else:
                 self._close_streams([stream])
-                self._on_rejected(stream.missing, error)
+                self._on_rejected(stream.pending_ids, error)
         return None
 
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
@@ -370,9 +370,9 @@ class ManagerThread:
             self._fail(ids, error)  # This leaves nothing for the loop below.
         for task_id in ids:
             if (batch := self._in_flight.pop(task_id, None)) is not None:
-                self._send_again(batch, error, is_new_task=False)
+                self._resubmit(batch, error, is_new_task=False)
 
-    def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
+    def _resubmit(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
         """Resubmit a batch. If it keeps its ID and the cluster still has the task, it does not run twice."""
         if batch.submissions >= SUBMISSIONS_MAX:
             self._finish(batch, error)
@@ -382,14 +382,14 @@ class ManagerThread:
         self._paused_until = time.monotonic() + RESUBMIT_PAUSE_S * (batch.submissions - 1)
         self._enqueue(batch)
 
-    def _finish(self, batch: CallBatch, ending: Outcomes | BaseException | None) -> None:
+    def _finish(self, batch: CallBatch, outcome: Outcomes | BaseException | None) -> None:
         """Remove a batch from the unfinished ones, and then resolve its futures.
 
         The batch's done callback would remove it too late: a future wakes its reader before it runs its callbacks, and
         that reader must already see `is_idle`.
         """
         self._on_batch_done(batch)
-        batch.finish(ending)
+        batch.finish(outcome)
 
     def _fail(self, ids: Iterable[str], error: Exception) -> None:
         for task_id in list(ids):
@@ -397,7 +397,9 @@ class ManagerThread:
                 self._finish(batch, error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
-        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_wait_line) for chunk in chunks]
+        self._streams += [
+            ResultStream(self._client.transport, chunk, NO_DEADLINE, decode_wait_line) for chunk in chunks
+        ]
 
     def _close_streams(self, streams: list[ResultStream[Result]]) -> None:
         for stream in [*streams]:

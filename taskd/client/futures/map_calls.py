@@ -38,7 +38,7 @@ class MapCalls:
         self._sizer = sizer
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._error: BaseException | None = None  # from an item that could not be pickled; no item is read after it
-        self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
+        self._batch_finished = threading.Condition(manager.lock)  # Its lock guards the attributes below.
         self._unsent_calls: deque[PickledCall] = deque()
         self._batches: deque[CallBatch] = deque()  # batches whose values were not yielded yet
         self._running_batch_count = 0
@@ -58,17 +58,17 @@ class MapCalls:
                 if call is None:
                     break
                 count -= 1
-                with self._batch_ended:
+                with self._batch_finished:
                     self._unsent_calls.append(call)
                     self._held_bytes += call.new_bytes
                     self._send()
                     while self._held_bytes > HELD_BYTES_MAX and self._running_batch_count >= self._sizer.tasks_max:
-                        if not self._batch_ended.wait(self._time_left_s()):
+                        if not self._batch_finished.wait(self._time_left_s()):
                             raise TimeoutError
         except BaseException:
             self._stop()
             raise
-        with self._batch_ended:
+        with self._batch_finished:
             self._is_reading = False
             self._send()
 
@@ -105,9 +105,9 @@ class MapCalls:
 
     def _next_batch(self) -> CallBatch | None:
         """Return the oldest batch whose values have not been yielded yet, or None if no calls are left."""
-        with self._batch_ended:
+        with self._batch_finished:
             # A batch gets its result just before its callback sends the next one.
-            self._batch_ended.wait_for(lambda: self._batches or not self._unsent_calls)
+            self._batch_finished.wait_for(lambda: self._batches or not self._unsent_calls)
             return self._batches[0] if self._batches else None
 
     def _send(self) -> None:
@@ -122,22 +122,22 @@ class MapCalls:
             self._manager.send(batch)
             self._running_batch_count += 1
             self._batches.append(batch)
-            batch.add_done_callback(self._on_ended)
+            batch.add_done_callback(self._on_batch_finished)
 
-    def _on_ended(self, batch: futures.Future[Outcomes]) -> None:
+    def _on_batch_finished(self, batch: futures.Future[Outcomes]) -> None:
         """Send more batches now that one has finished, and wake the reader. A cancelled batch stops the whole `map`."""
         assert isinstance(batch, CallBatch)
-        with self._batch_ended:
+        with self._batch_finished:
             self._running_batch_count -= 1
             self._held_bytes -= batch.new_bytes
             if batch.cancelled():
                 self._is_stopped = True
                 self._unsent_calls.clear()
             self._send()
-            self._batch_ended.notify_all()
+            self._batch_finished.notify_all()
 
     def _stop(self) -> None:
-        with self._batch_ended:
+        with self._batch_finished:
             self._is_stopped = True
             self._unsent_calls.clear()
             for batch in self._batches:

@@ -28,17 +28,17 @@ CHECK_INTERVAL_S = 0.1  # Interval between checks for changed files, unless a mo
 BYTES_MAX = 32 << 20
 LARGEST_SHOWN = 3
 # Loading the main program's functions requires the cloudpickle version that pickled them.
-ALWAYS = ("cloudpickle",)
-MAIN = ("__main__", "__mp_main__")
+ALWAYS_SHIPPED = ("cloudpickle",)
+MAIN_MODULES = ("__main__", "__mp_main__")
 ROOTS_MEMBER = "roots.json"
 # The directory of installed packages inside the archive. A worker never treats it as a shared directory.
 LIBRARIES_ROOT = "/site-packages"
 
 _IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
-_LIBRARY = os.path.dirname(os.__file__)
+_STDLIB_DIRECTORY = os.path.dirname(os.__file__)
 
 
-class OwnModules:
+class UserModules:
     """The archive of the user's modules, rebuilt when a module is changed or loaded."""
 
     def __init__(self, ship: Iterable[str] | bool, project_root: str = "") -> None:
@@ -63,9 +63,9 @@ class OwnModules:
         now = time.monotonic()
         if self._archive is None or len(sys.modules) != self._module_count or now - self._checked_at > CHECK_INTERVAL_S:
             self._module_count = len(sys.modules)
-            loaded = own_modules(sys.modules)
+            loaded = user_module_mtimes(sys.modules)
             if self._project_root:
-                loaded = self._outside_of_project(loaded)
+                loaded = self._outside_project(loaded)
             if self._archive is None or loaded != self._loaded:
                 # `_ship` is True for all loaded modules, False for none, or the names of modules.
                 data = pack(loaded if self._ship is True else self._ship or ())
@@ -74,7 +74,7 @@ class OwnModules:
             self._checked_at = now
         return self._archive
 
-    def _outside_of_project(self, loaded: dict[str, int]) -> dict[str, int]:
+    def _outside_project(self, loaded: dict[str, int]) -> dict[str, int]:
         """Return the modules that are not part of the project, and so must be in the archive.
 
         The project is sent only once. So this also warns, once per module, about project modules edited since then.
@@ -85,14 +85,14 @@ class OwnModules:
                 outside[name] = changed_ns
             elif changed_ns > self._sent_ns and name not in self._edited:
                 self._edited.add(name)
-                text = (
+                message = (
                     f"taskd: the module {name} has changed since this Executor sent the project: create a new Executor"
                 )
-                logging.getLogger("taskd").warning(text)
+                logging.getLogger("taskd").warning(message)
         return outside
 
 
-def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
+def user_module_mtimes(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     """Return the user's own modules, with the mtimes of their files in nanoseconds.
 
     These are the loaded modules, and the modules that their functions would import, without the standard library and
@@ -100,22 +100,22 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     """
     modules = dict(modules)  # Another thread may import meanwhile.
     cells = getattr(modules.get("__main__"), "_ih", ())  # the source of a notebook's cells
-    own = {}
+    mtimes = {}
     names = [*modules, *_IMPORT.findall("\n".join(cells))]
     for name in names:
         path = _path_of(name, modules)
-        if os.path.isabs(path) and name not in own and _is_own(name, path):
+        if os.path.isabs(path) and name not in mtimes and _is_user_module(name, path):
             with suppress(OSError):  # A module that was imported from an archive has no file.
-                own[name] = os.stat(path).st_mtime_ns
-                names += _imported_by(path, own[name])
-    return {name: changed for name, changed in own.items() if name not in MAIN}
+                mtimes[name] = os.stat(path).st_mtime_ns
+                names += _imported_by(path, mtimes[name])
+    return {name: mtime_ns for name, mtime_ns in mtimes.items() if name not in MAIN_MODULES}
 
 
 def _path_of(name: str, modules: Mapping[str, ModuleType]) -> str:
     """Return the file of a module, loaded or not, or the standard library directory if it has no file."""
     if name in modules:
-        return getattr(modules[name], "__file__", None) or _LIBRARY
-    return getattr(importlib.util.find_spec(name), "origin", None) or _LIBRARY
+        return getattr(modules[name], "__file__", None) or _STDLIB_DIRECTORY
+    return getattr(importlib.util.find_spec(name), "origin", None) or _STDLIB_DIRECTORY
 
 
 @lru_cache(maxsize=4096)
@@ -124,24 +124,24 @@ def _imported_by(path: str, _changed_ns: int) -> list[str]:
     return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
 
 
-def loaded_own_modules() -> dict[str, ModuleType]:
+def loaded_user_modules() -> dict[str, ModuleType]:
     """Return the loaded modules, excluding the standard library, installed packages and the main program."""
-    found = {}
+    modules = {}
     for name, module in list(sys.modules.items()):
         path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
-        if path and name not in MAIN and _is_own(name, path):
-            found[name] = module
-    return found
+        if path and name not in MAIN_MODULES and _is_user_module(name, path):
+            modules[name] = module
+    return modules
 
 
-def _is_own(name: str, path: str) -> bool:
+def _is_user_module(name: str, path: str) -> bool:
     """Whether a module is the user's own: not installed, not in the standard library, and not taskd."""
     return not _is_installed(path) and name.partition(".")[0] != "taskd"
 
 
 def _is_installed(path: str) -> bool:
     with_slashes = path.replace(os.sep, "/")
-    return path.startswith(_LIBRARY) or "/site-packages/" in with_slashes or "/dist-packages/" in with_slashes
+    return path.startswith(_STDLIB_DIRECTORY) or "/site-packages/" in with_slashes or "/dist-packages/" in with_slashes
 
 
 def pack(names: Iterable[str]) -> bytes:
@@ -152,7 +152,7 @@ def pack(names: Iterable[str]) -> bytes:
     """
     roots: dict[str, int] = {}
     paths: dict[str, str] = {}  # the path of each file, by its name in the archive
-    for name in sorted({name.partition(".")[0] for name in (*names, *ALWAYS)}):
+    for name in sorted({name.partition(".")[0] for name in (*names, *ALWAYS_SHIPPED)}):
         spec = importlib.util.find_spec(name)
         if spec is None:
             raise ModuleNotFoundError(
@@ -161,13 +161,13 @@ def pack(names: Iterable[str]) -> bytes:
         for location in map(os.path.abspath, spec.submodule_search_locations or [str(spec.origin)]):
             root, basename = os.path.split(location)
             is_named_after_module = basename.partition(".")[0] == name
-            if name in ALWAYS or _is_installed(location) or not is_named_after_module:
+            if name in ALWAYS_SHIPPED or _is_installed(location) or not is_named_after_module:
                 root = LIBRARIES_ROOT
                 basename = name if spec.submodule_search_locations else basename
             inode = 0 if root == LIBRARIES_ROOT else os.stat(root).st_ino
-            root = _for_linux(root)
+            root = _to_posix_path(root)
             roots[root] = inode
-            for relative_name, path in _files(location, basename, ()):
+            for relative_name, path in _walk_files(location, basename, ()):
                 paths.setdefault(f"{root}/{relative_name}".lstrip("/"), path)
     _check_size(paths.values())
     return _zip_archive(roots, paths)
@@ -183,12 +183,12 @@ def _zip_archive(roots: dict[str, int], paths: dict[str, str]) -> bytes:
     return content.getvalue()
 
 
-def _for_linux(directory: str) -> str:
+def _to_posix_path(directory: str) -> str:
     """Convert an absolute path to POSIX form. A Windows drive becomes the first directory."""
     return "/" + directory.replace(os.sep, "/").lstrip("/")
 
 
-def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _walk_files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield (name, path) for a file, or for each file below a directory. Follows symlinks, except in cycles."""
     target = os.path.realpath(location)
     if os.path.isfile(target):
@@ -196,7 +196,7 @@ def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tupl
     elif os.path.isdir(target) and target not in followed and os.access(target, os.R_OK | os.X_OK):
         for basename in sorted(os.listdir(target)):
             if not is_never_sent(path := os.path.join(target, basename)):
-                yield from _files(path, f"{name}/{basename}", (*followed, target))
+                yield from _walk_files(path, f"{name}/{basename}", (*followed, target))
 
 
 def _check_size(paths: Iterable[str]) -> None:

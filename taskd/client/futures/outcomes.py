@@ -15,8 +15,8 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
-from taskd.client.answers import Result
 from taskd.client.errors import TaskFailed
+from taskd.client.responses import Result
 
 # worker/runner/python_program.py writes these three forms.
 WireError = tuple[bytes, str, str, str]  # pickle (or empty), type, message, traceback
@@ -44,8 +44,8 @@ class InitializerRaised(BrokenProcessPool):
 class Outcomes:
     """The outcomes of one task's calls, in order. `duration_s` is their total run time."""
 
-    def __init__(self, task_id: str, took_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
-        self.took_s = took_s
+    def __init__(self, task_id: str, duration_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
+        self.duration_s = duration_s
         self.stderr_bytes = stderr_bytes
         self._task_id = task_id
         self._calls = deque(calls)
@@ -55,24 +55,28 @@ class Outcomes:
 
     def pop(self) -> Any:
         """Issue the warnings of the next call, and return its value or raise its exception."""
-        ending, issued = self._calls.popleft()
-        for warning in issued:
-            _issue(*warning)
-        if not isinstance(ending, bytes):
-            raise self._exception(*ending)
+        outcome, call_warnings = self._calls.popleft()
+        for warning in call_warnings:
+            _issue_warning(*warning)
+        if not isinstance(outcome, bytes):
+            raise self._rebuild_exception(*outcome)
         try:
-            return _load(ending)
+            return _load(outcome)
         except (Exception, SystemExit) as error:  # SystemExit would only kill the thread that reads results.
             raise BrokenProcessPool(f"the result cannot be read here: {error!r}") from error
 
-    def _exception(self, pickled: bytes, kind: str, message: str, traceback: str) -> BaseException:
+    def _rebuild_exception(self, pickled: bytes, type_name: str, message: str, traceback: str) -> BaseException:
         """Rebuild a call's exception, with the worker's traceback as its cause. TaskFailed if unpickling fails."""
         traceback = _FRAME_WITHOUT_CODE.sub(_with_source_line, traceback)
         try:
             error: BaseException = _load(pickled)
         except (Exception, SystemExit):  # The user's exception class may raise anything.
             error = TaskFailed(
-                f"{kind}: {message}", self._task_id, error_type=kind, error_message=message, traceback=traceback
+                f"{type_name}: {message}",
+                self._task_id,
+                error_type=type_name,
+                error_message=message,
+                traceback=traceback,
             )
         if type(error) is ValueError and message.endswith("is read-only"):
             error.add_note(READ_ONLY_NOTE)
@@ -86,9 +90,9 @@ def error_of_task(result: Result) -> Exception:
     assert error is not None
     if result.state == "timed_out":
         return TimeoutError(error.message)
-    kinds = {"InitializerFailed": InitializerRaised, "ProcessEnded": WorkerCrashed}
-    kind = kinds.get(result.error.type if result.error else "")
-    return error if kind is None else kind(error.message)
+    error_classes = {"InitializerFailed": InitializerRaised, "ProcessEnded": WorkerCrashed}
+    error_class = error_classes.get(result.error.type if result.error else "")
+    return error if error_class is None else error_class(error.message)
 
 
 def _with_source_line(frame: re.Match[str]) -> str:
@@ -96,7 +100,7 @@ def _with_source_line(frame: re.Match[str]) -> str:
     return f"{frame[0]}\n    {getline(frame[1], int(frame[2])).strip()}".rstrip()
 
 
-def _issue(pickled: bytes, text: str, file: str, line: int, module: str) -> None:
+def _issue_warning(pickled: bytes, text: str, file: str, line: int, module: str) -> None:
     """Reissue a worker's warning. The local warning filters decide whether it is shown, ignored or raised."""
     try:
         warning = _load(pickled)
@@ -119,26 +123,26 @@ class _ResultUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         """Look up a global as usual, but wrap cloudpickle's class builders so that they skip existing classes."""
-        found = super().find_class(module, name)
+        target = super().find_class(module, name)
         if module != cloudpickle.__name__:
-            return found
+            return target
         if self._known_classes is None:
             self._known_classes = set()
         if name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            return partial(_find_or_make_class, self._known_classes, found)
+            return partial(_find_or_make_class, self._known_classes, target)
         if name == "_class_setstate":
-            return partial(_fill_new_class, self._known_classes, found)
-        return found
+            return partial(_fill_new_class, self._known_classes, target)
+        return target
 
 
 def _find_or_make_class(known: set[type], make: Callable[..., type], *arguments: Any) -> type:
     """Return this program's own class if cloudpickle tracks it, and add it to `known`. Otherwise make a new class."""
     tracking_id = arguments[-2]
-    found: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
-    if found is None:
+    existing: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
+    if existing is None:
         return make(*arguments)
-    known.add(found)
-    return found
+    known.add(existing)
+    return existing
 
 
 def _fill_new_class(known: set[type], set_state: Callable[..., object], cls: type, state: object) -> None:

@@ -27,22 +27,22 @@ def make_class(
     Those already ran on the client, and their effects arrive with the attributes. Running them again would, for
     example, register the class twice. This replaces cloudpickle's `_make_skeleton_class`.
     """
-    copied = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS  # the user's classes, which were pickled by value
+    by_value_classes = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS  # the user's classes, which were pickled by value
     resolved = types.resolve_bases(bases)
     if resolved is not bases:
         namespace["__orig_bases__"] = bases
-    library_metaclass = next(cls for cls in metaclass.__mro__ if issubclass(cls, type) and cls not in copied)
+    library_metaclass = next(cls for cls in metaclass.__mro__ if issubclass(cls, type) and cls not in by_value_classes)
     if library_metaclass not in (type, abc.ABCMeta):
         namespace.pop("__slots__", None)  # Other metaclasses make their own `__slots__`.
-    parents = {parent for base in resolved for parent in base.__mro__ if parent in copied}
+    parents = {parent for base in resolved for parent in base.__mro__ if parent in by_value_classes}
     hooks = {parent: vars(parent)["__init_subclass__"] for parent in parents if "__init_subclass__" in vars(parent)}
     for parent in hooks:
         delattr(parent, "__init_subclass__")
     try:
         if library_metaclass is metaclass:
             return cloudpickle._make_skeleton_class(metaclass, name, bases, namespace, tracking_id, None)
-        made = library_metaclass.__new__(metaclass, name, resolved, namespace)
-        return cloudpickle._lookup_class_or_track(tracking_id, made)
+        new_class = library_metaclass.__new__(metaclass, name, resolved, namespace)
+        return cloudpickle._lookup_class_or_track(tracking_id, new_class)
     finally:
         for parent, hook in hooks.items():
             parent.__init_subclass__ = hook

@@ -49,7 +49,8 @@ Reduced = Any  # What `__reduce__` returns, or NotImplemented for default pickli
 WirePickle = tuple[bytes | str, tuple[str, ...]]  # (data or file name, file names of the buffers)
 
 _GLOBAL_OPERATIONS = {"LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
-_LOOKS_UP_TEXT = {"globals", "eval", "exec", "query"}  # as in `globals()["rate"]` and `frame.query("a > @limit")`
+# As in `globals()["rate"]` and `frame.query("a > @limit")`.
+_DYNAMIC_LOOKUP_NAMES = {"globals", "eval", "exec", "query"}
 _IDENTIFIER = re.compile(r"[^\W\d]\w*")
 
 cloudpickle.register_pickle_by_value(rebuild)
@@ -65,7 +66,7 @@ class Pickled(Struct, frozen=True, gc=False):
         """Return the files that a process needs to load this pickle."""
         return self.buffers if isinstance(self.data, bytes) else (self.data, *self.buffers)
 
-    def for_process(self) -> WirePickle:
+    def to_wire(self) -> WirePickle:
         """Return the format that worker/runner/python_program.py reads."""
         data = self.data if isinstance(self.data, bytes) else self.data.name
         return data, tuple([buffer.name for buffer in self.buffers])
@@ -85,18 +86,18 @@ class PickleOutput:
         data = buffer.raw()
         if len(data) <= ARGUMENTS_BYTES_MAX or len(self._buffers) == BUFFERS_MAX:
             return True
-        self._buffers.append(self._blob(data))
+        self._buffers.append(self._make_blob(data))
         return False
 
     def finish(self, inline_bytes_max: int) -> Pickled:
         """Return the finished pickle, as a blob if it is larger than `inline_bytes_max`."""
         data = self.file.getvalue()
         if len(data) > inline_bytes_max:
-            return Pickled(self._blob(data), tuple(self._buffers))
+            return Pickled(self._make_blob(data), tuple(self._buffers))
         self.new_bytes += len(data)
         return Pickled(data, tuple(self._buffers))
 
-    def _blob(self, data: bytes | memoryview) -> Blob:
+    def _make_blob(self, data: bytes | memoryview) -> Blob:
         blob, is_new = self._blobs.get(data)
         if is_new:
             self.new_bytes += len(data)
@@ -164,7 +165,7 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return NotImplemented
         return self.reduce_by_value(value)
 
-    def brings_value_of(self, name: str) -> bool:
+    def pickles_value_of(self, name: str) -> bool:
         """Whether this global is pickled along with a function that uses it. Never here: the snapshot has its value."""
         return False
 
@@ -177,11 +178,11 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         for module, name in SINGLETONS:
             if module in sys.modules and value is vars(sys.modules[module]).get(name):
                 return getattr, (sys.modules[module], name)
-        if _is_warning_of_notebook(value):
+        if _is_notebook_warning(value):
             # An empty class of the same name is enough, because nothing on a worker issues this warning.
             return type, (value.__name__, (Warning,), {"__module__": value.__module__})
         if _is_shared_array(value):
-            return _read_only(value).__reduce_ex__(PROTOCOL)
+            return _read_only_view(value).__reduce_ex__(PROTOCOL)
         reduced = super().reducer_override(value)
         return _reduce_class(value, reduced) if issubclass(type(value), type) else reduced
 
@@ -196,7 +197,7 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         reduced = self._dynamic_function_reduce(function)
         _, attributes = reduced[2]
         values = attributes["__globals__"]
-        attributes["__globals__"] = {name: value for name, value in values.items() if self.brings_value_of(name)}
+        attributes["__globals__"] = {name: value for name, value in values.items() if self.pickles_value_of(name)}
         return reduced
 
 
@@ -221,7 +222,7 @@ def _find_global_names(code: CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _find_global_names(constant)
-        elif _LOOKS_UP_TEXT.intersection(code.co_names):
+        elif _DYNAMIC_LOOKUP_NAMES.intersection(code.co_names):
             yield from _IDENTIFIER.findall(str(constant))
 
 
@@ -262,7 +263,7 @@ def is_reserved(attribute: str) -> bool:
     return (attribute.startswith("_") and attribute.endswith("_")) or attribute == "_abc_impl"
 
 
-def _is_warning_of_notebook(value: Any) -> bool:
+def _is_notebook_warning(value: Any) -> bool:
     """Whether this is a warning category of the notebook kernel.
 
     scikit-learn sends all warning filters with each call, and the kernel's filters reference packages that a worker may
@@ -283,7 +284,7 @@ def _is_shared_array(value: Any) -> bool:
     return isinstance(value, mmap.mmap) or is_raw_array
 
 
-def _read_only(array: Any) -> Any:
+def _read_only_view(array: Any) -> Any:
     """Return a read-only view of a shared array. A call gets a copy, so its writes would be silently lost."""
     numpy = sys.modules["numpy"]
     view = numpy.asarray(array, order=None if array.flags.f_contiguous else "C").view()

@@ -14,20 +14,20 @@ from typing import Any
 from msgspec import Struct
 
 from taskd.client import submission
-from taskd.client.answers import Result
 from taskd.client.errors import TaskdError
 from taskd.client.files.task_files import TaskFiles
 from taskd.client.futures.batches import PickledCall
 from taskd.client.futures.blobs import Blob, BlobCache
 from taskd.client.futures.executor_files import ExecutorFiles
-from taskd.client.futures.module_upload import OwnModules
+from taskd.client.futures.module_upload import UserModules
 from taskd.client.futures.outcomes import Outcomes
 from taskd.client.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
+from taskd.client.responses import Result
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
 # Matches the name of a file. A pickle in base64 begins with a "g", so it never matches.
 FILE_NAME = re.compile(ARCHIVE_NAME_PATTERN)
-DOWNLOADS_MAX = 3  # Tries per result. A failover interrupts a download.
+DOWNLOAD_TRIES_MAX = 3  # Tries per result. A failover interrupts a download.
 
 
 class Initializer(Struct, frozen=True):
@@ -44,7 +44,7 @@ class TaskCodec:
         self,
         files: TaskFiles,
         blobs: BlobCache,
-        modules: OwnModules,
+        modules: UserModules,
         common: ExecutorFiles,
         params: dict[str, Any],
     ) -> None:
@@ -67,18 +67,18 @@ class TaskCodec:
         if self.initializer is not None:
             shared["initial_variables"] = self.initializer.variables
             shared["initializer"] = self.initializer.function_and_arguments
-        work: dict[str, Any] = {"calls": [call.arguments.for_process() for call in calls]}
+        payload: dict[str, Any] = {"calls": [call.arguments.to_wire() for call in calls]}
         if "taskd.joblib" in sys.modules:
-            work["has_joblib_backend"] = True
+            payload["has_joblib_backend"] = True
         modules = self._modules.archive()
         blobs = [modules, *(blob for call in calls for blob in call.arguments.blobs())]
         for name, pickled in shared.items():
             if pickled is not None:
-                work[name] = pickled.for_process()
+                payload[name] = pickled.to_wire()
                 blobs += pickled.blobs()
 
         params = {**self._params, "modules": modules.name}
-        data = pickle.dumps(work, PROTOCOL)
+        data = pickle.dumps(payload, PROTOCOL)
         if len(data) > ARGUMENTS_BYTES_MAX:
             blobs.append(self._blobs.get(data)[0])
             params["work"] = blobs[-1].name
@@ -87,7 +87,8 @@ class TaskCodec:
         blobs = list(dict.fromkeys(blobs))
         names = self._upload(blobs)
         options = {"name": first.name, **self._executor_files.options, "id": task_id, "send": names}
-        return submission.head("python", options, params=params) + b"}", blobs  # `encode_head` leaves the object open.
+        # `encode_head` leaves the object open.
+        return submission.encode_head("python", options, params=params) + b"}", blobs
 
     def _upload(self, blobs: Iterable[Blob]) -> list[str]:
         """Upload the files that the cluster is missing, and return the names for the task's `send` field."""
@@ -117,7 +118,7 @@ class TaskCodec:
         calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
         return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
 
-    def _download(self, name: str, tries: int = DOWNLOADS_MAX) -> bytes:
+    def _download(self, name: str, tries: int = DOWNLOAD_TRIES_MAX) -> bytes:
         """Download a file of outcomes, with up to `tries` tries, and then let the cluster delete it."""
         file = BytesIO()
         try:

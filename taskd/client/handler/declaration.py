@@ -29,9 +29,9 @@ import msgspec
 from taskd.client.handler import django_support
 from taskd.client.handler.default_type import default_type
 from taskd.client.handler.hints import Parameters
-from taskd.client.handler.task_function import TaskFunction, add_submitting
+from taskd.client.handler.task_function import TaskFunction, add_submit_methods
 from taskd.util.formats.limits import BUILT_IN_TYPES, CONCURRENCY_MAX, DURATION_S_MAX, HANDLER_ENTRY_POINTS, RETRIES_MAX
-from taskd.util.formats.values import duration_s, retry_after_s
+from taskd.util.formats.values import parse_duration_s, parse_retry_after_s
 from taskd.util.system.running_task import handler_call
 
 RETRIES_WITH_RETRY_ON = 3
@@ -65,8 +65,8 @@ class Retry(Exception):
     def __init__(self, message: str = "the handler requested a retry", *, after: Duration | None = None) -> None:
         super().__init__(message)
         if isinstance(after, str):
-            after = retry_after_s(after, time.time())
-        self.after_s = None if after is None else _seconds(after)
+            after = parse_retry_after_s(after, time.time())
+        self.after_s = None if after is None else _to_seconds(after)
 
 
 class HandlerOptions(TypedDict, total=False):
@@ -157,7 +157,7 @@ class Current(msgspec.Struct, frozen=True):
         Raises:
             ValueError: `fraction` is NaN or infinite.
         """
-        progress_reports[self.fence] = (checked_fraction(fraction), str(text))
+        progress_reports[self.fence] = (validate_fraction(fraction), str(text))
 
     def secret(self, name: str) -> str:
         """Get a secret of the task. Secrets are not in environment variables, and printing this object hides them.
@@ -184,7 +184,7 @@ def take_progress() -> Iterator[tuple[str, tuple[float | None, str]]]:
             yield progress_reports.popitem()
 
 
-def checked_fraction(fraction: float | None) -> float | None:
+def validate_fraction(fraction: float | None) -> float | None:
     """Return a progress fraction as a float. Raises ValueError for NaN and infinity."""
     if fraction is None:
         return None
@@ -193,11 +193,11 @@ def checked_fraction(fraction: float | None) -> float | None:
     return float(fraction)
 
 
-_running: contextvars.ContextVar[Callable[[], Current]] = handler_call
+_current_getter: contextvars.ContextVar[Callable[[], Current]] = handler_call
 _secrets: contextvars.ContextVar[Mapping[str, str]] = contextvars.ContextVar("taskd_secrets", default={})  # noqa: B039  # never changed
-enter_secrets = _secrets.set  # For handler processes: sets the secrets of the current call.
+set_secrets = _secrets.set  # For handler processes: sets the secrets of the current call.
 # Handler processes call this to set the function that describes the current call. That function is rarely called.
-enter = _running.set
+set_current = _current_getter.set
 
 
 def current() -> Current:
@@ -211,13 +211,13 @@ def current() -> Current:
             runs in `contextvars.copy_context().run`.
     """
     try:
-        ask = _running.get()
+        get_current = _current_getter.get()
     except LookupError:
         raise LookupError(
             "no task is running here; in your own thread, call current() before the thread starts, and in a test "
             "use taskd.testing.as_task"
         ) from None
-    return ask()
+    return get_current()
 
 
 class TaskHandler:
@@ -262,21 +262,21 @@ class Handler:
         self.type = type
         self.function = function
         self.is_async = inspect.iscoroutinefunction(function)
-        self.retry_on = _checked_retry_on(type, options["retry_on"]) if "retry_on" in options else None
-        self.retries = _checked_retries(
+        self.retry_on = _validate_retry_on(type, options["retry_on"]) if "retry_on" in options else None
+        self.retries = _validate_retries(
             type, options.get("retries", 0 if self.retry_on is None else RETRIES_WITH_RETRY_ON)
         )
-        self.backoff = _checked_backoff(type, options["backoff"]) if "backoff" in options else None
-        self.timeout_s = _checked_timeout_s(type, options.get("timeout", 0))
-        self.queue = _checked_queue(type, options["queue"]) if "queue" in options else ""
-        self.concurrency = _checked_concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
+        self.backoff = _validate_backoff(type, options["backoff"]) if "backoff" in options else None
+        self.timeout_s = _validate_timeout_s(type, options.get("timeout", 0))
+        self.queue = _validate_queue(type, options["queue"]) if "queue" in options else ""
+        self.concurrency = _validate_concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
         self.version = _version_of(function)
         # Whether one function created several handlers of this type. Tests do that, so only workers reject it.
         self.is_ambiguous = False
         self._takes_params = takes_params
         if not takes_params:
-            _refuse_positional(type, function)
+            _reject_positional(type, function)
 
     @cached_property
     def parameters(self) -> Parameters:
@@ -293,68 +293,68 @@ class Handler:
         return {name: value for name, value in declared.items() if value}
 
 
-def _refuse_positional(type: str, function: Callable[..., Any]) -> None:
+def _reject_positional(type: str, function: Callable[..., Any]) -> None:
     for name, parameter in inspect.signature(function).parameters.items():
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
             raise HandlerError(f"{type}: params are passed by name, so {name!r} cannot be positional only")
 
 
-def _checked_retries(type: str, retries: int) -> int:
+def _validate_retries(type: str, retries: int) -> int:
     if not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
         raise HandlerError(f"{type}: retries must be a number from 0 to {RETRIES_MAX}, not {retries!r}")
     return retries
 
 
-def _seconds(duration: Duration) -> float:
+def _to_seconds(duration: Duration) -> float:
     """Convert a number, a timedelta or text such as "10m" to seconds. Raises ValueError, TypeError."""
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
-    seconds = duration_s(duration) if isinstance(duration, str) else float(duration)
+    seconds = parse_duration_s(duration) if isinstance(duration, str) else float(duration)
     if not 0 <= seconds <= DURATION_S_MAX:
         raise ValueError(f"{duration!r} is not a duration from 0 to ten years")
     return seconds
 
 
-def _checked_timeout_s(type: str, timeout: Duration) -> float:
+def _validate_timeout_s(type: str, timeout: Duration) -> float:
     try:
-        return _seconds(timeout)
+        return _to_seconds(timeout)
     except (TypeError, ValueError):
         raise HandlerError(f'{type}: a timeout must be seconds or text such as "10m", not {timeout!r}') from None
 
 
-def _checked_backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
+def _validate_backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
     """Validate the option `backoff` of the handler `type`, and fill in the defaults. Raises HandlerError.
 
     A single duration stands for `initial`. The default of `max` is raised to `initial` if necessary.
     """
-    given = backoff if isinstance(backoff, Mapping) else {"initial": backoff}
-    problem = HandlerError(f'{type}: a backoff must be a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
+    specified = backoff if isinstance(backoff, Mapping) else {"initial": backoff}
+    error = HandlerError(f'{type}: a backoff must be a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
     try:
-        values = BACKOFF_DEFAULTS | {name: _seconds(value) for name, value in given.items()}
+        values = BACKOFF_DEFAULTS | {name: _to_seconds(value) for name, value in specified.items()}
     except (TypeError, ValueError):
-        raise problem from None
+        raise error from None
     if values.keys() != BACKOFF_DEFAULTS.keys() or not 1 <= values["factor"] <= 100 or values["jitter"] > 1:
-        raise problem
-    if "max" in given and values["max"] < values["initial"]:
+        raise error
+    if "max" in specified and values["max"] < values["initial"]:
         raise HandlerError(f"{type}: the `max` of a backoff must be at least its `initial`")
     return values | {"max": max(values["max"], values["initial"])}
 
 
-def _checked_retry_on(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
+def _validate_retry_on(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
     types = tuple(retry_on) if isinstance(retry_on, tuple | list) else (retry_on,)
-    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in types):
+    if not all(isinstance(item, type) and issubclass(item, BaseException) for item in types):
         raise HandlerError(f"{name}: retry_on must be a tuple of exception classes, not {retry_on!r}")
     return types
 
 
-def _checked_queue(type: str, queue: str) -> str:
+def _validate_queue(type: str, queue: str) -> str:
     is_valid = isinstance(queue, str) and 0 < len(queue) <= 255 and queue.isprintable()
     if not is_valid:
         raise HandlerError(f"{type}: {queue!r} is not a valid queue name")
     return queue
 
 
-def _checked_concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
+def _validate_concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
     if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise HandlerError(f"{type}: concurrency must be a number from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
     if concurrency > 1 and not is_async:
@@ -394,18 +394,18 @@ def register(handler: Handler) -> None:
     two handlers may differ, so the handler is marked as ambiguous.
     """
     other = _registry.get(handler.type)
-    if other is not None and _origin(other.function) != _origin(handler.function):
+    if other is not None and _definition_site(other.function) != _definition_site(handler.function):
         modules = f"{other.function.__module__} and {handler.function.__module__}"
         raise HandlerError(f'two handlers are of type {handler.type!r}, in {modules}: name one with @task("NAME")')
-    handler.is_ambiguous = other is not None and "<locals>" in _origin(handler.function)[1]
-    is_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
-    if not is_name or handler.type in BUILT_IN_TYPES:
+    handler.is_ambiguous = other is not None and "<locals>" in _definition_site(handler.function)[1]
+    is_valid_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
+    if not is_valid_name or handler.type in BUILT_IN_TYPES:
         rule = "choose a name of 1 to 255 printable characters that is not a built-in type"
         raise HandlerError(f"{handler.type!r} cannot be the type of a handler: {rule}")
     _registry[handler.type] = handler
 
 
-def _origin(function: Callable[..., Any]) -> tuple[str, str]:
+def _definition_site(function: Callable[..., Any]) -> tuple[str, str]:
     """Return a function's file and qualified name, which match even if its module is imported under two names."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return getattr(code, "co_filename", ""), getattr(function, "__qualname__", repr(function))
@@ -447,7 +447,7 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
     def declare(function: Callable[Arguments, Returned]) -> TaskFunction[Arguments, Returned]:
         handler = Handler(type or default_type(function), function, takes_params=False, **options)
         register(handler)
-        return add_submitting(function, handler.type, handler.task_options)
+        return add_submit_methods(function, handler.type, handler.task_options)
 
     return declare
 
@@ -481,7 +481,7 @@ def around_calls(hook: Hook) -> Hook:
     is_generator: bool = inspect.isgeneratorfunction(hook)
     if not is_generator:
         raise HandlerError("a hook must be a regular `def` with one `yield`, without @contextmanager")
-    hooks[_origin(hook)] = contextlib.contextmanager(hook)
+    hooks[_definition_site(hook)] = contextlib.contextmanager(hook)
     return hook
 
 
@@ -490,7 +490,7 @@ def find_handler(type: str) -> Handler | None:
     return _registry.get(type)
 
 
-class LoadProblem(NamedTuple):
+class LoadFailure(NamedTuple):
     """A loading step that failed. `error` comes from the user's code, and may contain a password."""
 
     step: str  # such as "module a.b"
@@ -501,8 +501,8 @@ class LoadProblem(NamedTuple):
 
 
 def load(
-    modules: Iterable[str], skipped: Collection[str] = (), entering: Callable[[str], object] = lambda step: None
-) -> tuple[dict[str, Handler], list[LoadProblem]]:
+    modules: Iterable[str], skipped: Collection[str] = (), on_step: Callable[[str], object] = lambda step: None
+) -> tuple[dict[str, Handler], list[LoadFailure]]:
     """Import modules and the entry points of installed packages, and collect their handlers.
 
     A module that cannot be imported loses only its own handlers. A type hint that cannot be used removes only its own
@@ -516,7 +516,7 @@ def load(
     Returns:
         All handlers by type, and what could not be loaded.
     """
-    problems: list[LoadProblem] = []
+    failures: list[LoadFailure] = []
     steps: list[tuple[str, Callable[[], object]]] = [("the setup of Django", django_support.set_up)]
     steps += [(f"module {name}", partial(importlib.import_module, name)) for name in modules]
     entry_points = sorted(
@@ -525,17 +525,21 @@ def load(
     )
     steps += [(f"entry point {entry_point.name}", entry_point.load) for entry_point in entry_points]
     for step, action in steps:
-        _run_step(step, action, skipped, entering, problems)
-    for kind in _subclasses(TaskHandler):
-        if "type" in vars(kind) and _is_imported(kind):
-            _run_step(f"class {kind.__qualname__}", partial(_register_class, kind), skipped, entering, problems)
+        _run_step(step, action, skipped, on_step, failures)
+    for handler_class in _subclasses(TaskHandler):
+        if "type" in vars(handler_class) and _is_imported(handler_class):
+            _run_step(
+                f"class {handler_class.__qualname__}",
+                partial(_register_class, handler_class),
+                skipped,
+                on_step,
+                failures,
+            )
     handlers: dict[str, Handler] = {}
     for handler in list(_registry.values()):
         if _is_imported(handler.function):
-            _run_step(
-                f"handler {handler.type}", partial(_add_if_usable, handler, handlers), skipped, entering, problems
-            )
-    return handlers, problems
+            _run_step(f"handler {handler.type}", partial(_add_if_usable, handler, handlers), skipped, on_step, failures)
+    return handlers, failures
 
 
 def _add_if_usable(handler: Handler, handlers: dict[str, Handler]) -> None:
@@ -550,8 +554,8 @@ def _run_step(
     step: str,
     action: Callable[[], object],
     skipped: Collection[str],
-    entering: Callable[[str], object],
-    problems: list[LoadProblem],
+    on_step: Callable[[str], object],
+    failures: list[LoadFailure],
 ) -> None:
     """Run one step of `load`, unless it is to be skipped.
 
@@ -559,19 +563,21 @@ def _run_step(
     """
     if step in skipped:
         return
-    entering(step)
+    on_step(step)
     try:
         action()
     except BaseException as error:  # The user's code can raise anything, even SystemExit.
         advice = _IMPORT_ADVICE if isinstance(error, ModuleNotFoundError) else ""
-        problems.append(LoadProblem(step, f"{error.__class__.__name__}: {error}{advice}"))
+        failures.append(LoadFailure(step, f"{error.__class__.__name__}: {error}{advice}"))
 
 
-def _register_class(kind: type[TaskHandler]) -> None:
+def _register_class(handler_class: type[TaskHandler]) -> None:
     """Instantiate a TaskHandler class, and register its `execute` with the options that the class sets."""
-    options = {name: getattr(kind, name) for name in HandlerOptions.__annotations__ if hasattr(kind, name)}
-    handler = Handler(kind.type, kind().execute, takes_params=True, **cast(HandlerOptions, options))
-    handler.summary = _summary(kind) or handler.summary
+    options = {
+        name: getattr(handler_class, name) for name in HandlerOptions.__annotations__ if hasattr(handler_class, name)
+    }
+    handler = Handler(handler_class.type, handler_class().execute, takes_params=True, **cast(HandlerOptions, options))
+    handler.summary = _summary(handler_class) or handler.summary
     register(handler)
 
 
@@ -580,8 +586,8 @@ def _is_imported(declared: Any) -> bool:
     return getattr(declared, "__module__", None) in sys.modules
 
 
-def _subclasses(kind: type[Any]) -> list[type[Any]]:
-    found: list[type[Any]] = []
-    for subclass in kind.__subclasses__():
-        found += [subclass, *_subclasses(subclass)]
-    return found
+def _subclasses(handler_class: type[Any]) -> list[type[Any]]:
+    subclasses: list[type[Any]] = []
+    for subclass in handler_class.__subclasses__():
+        subclasses += [subclass, *_subclasses(subclass)]
+    return subclasses

@@ -28,7 +28,7 @@ def close_old_connections() -> None:
 
 
 @asynccontextmanager
-async def own_connections() -> AsyncIterator[None]:
+async def isolated_connections() -> AsyncIterator[None]:
     """Give an async call its own thread for queries, and so its own connections, as Django does for an ASGI request."""
     asgiref = import_module("asgiref.sync")
     async with asgiref.ThreadSensitiveContext():

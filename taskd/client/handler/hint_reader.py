@@ -31,29 +31,29 @@ class HintReader:
 
     def __init__(self, hint: Any) -> None:
         """Choose pydantic or msgspec for this hint. Raises NameError, TypeError, and whatever pydantic raises."""
-        self.kind: Any
+        self.msgspec_type: Any
         self.read: Callable[[Any], Any]  # Raises msgspec.DecodeError.
         parts = list(_parts_of(hint, seen=[]))
         self.flag_names = {part.__name__ for part in parts if _is_subclass(part, enum.Flag)}
-        hint = _rewritten(hint, _list_for_iterable)
+        hint = _rewrite_hint(hint, _list_for_iterable)
         if "pydantic" in sys.modules and any(map(_is_from_pydantic, parts)):
-            self.kind = msgspec.Raw
+            self.msgspec_type = msgspec.Raw
             self.read = _pydantic_reader(hint, parts)
         else:
-            hint = _rewritten(hint, _without_paths_next_to_text)
-            self.kind = _rewritten(hint, _stand_in_for_enum)
-            self.read = decoder_for(self.kind)
-            _refuse_unknown_classes(self.kind)
+            hint = _rewrite_hint(hint, _drop_paths_from_str_union)
+            self.msgspec_type = _rewrite_hint(hint, _stand_in_for_enum)
+            self.read = decoder_for(self.msgspec_type)
+            _reject_unknown_classes(self.msgspec_type)
 
 
-def decoder_for(kind: Any) -> Callable[[Any], Any]:
+def decoder_for(msgspec_type: Any) -> Callable[[Any], Any]:
     """Return a function that decodes JSON as this msgspec type, and raises msgspec.DecodeError."""
-    return msgspec.json.Decoder(kind, dec_hook=_from_json).decode
+    return msgspec.json.Decoder(msgspec_type, dec_hook=_decode_hook).decode
 
 
-def schema_for(kind: Any) -> dict[str, Any]:
+def schema_for(msgspec_type: Any) -> dict[str, Any]:
     """Return the JSON Schema of a msgspec type. Raises TypeError for a class that cannot be decoded from JSON."""
-    return msgspec.json.schema(kind, schema_hook=_schema_of)
+    return msgspec.json.schema(msgspec_type, schema_hook=_schema_hook)
 
 
 def is_pydantic_field(value: Any) -> bool:
@@ -110,10 +110,10 @@ def _is_subclass(part: Any, base: type) -> bool:
 # -- Hint rewriting ----------------------------------------------------------------------------------------------------
 
 
-def _rewritten(hint: Any, rule: Callable[[Any], Any]) -> Any:
+def _rewrite_hint(hint: Any, rule: Callable[[Any], Any]) -> Any:
     """Apply a rule to a hint and recursively to its type arguments. Class fields are left unchanged."""
     arguments = typing.get_args(hint)
-    new_arguments = tuple(_rewritten(argument, rule) for argument in arguments)
+    new_arguments = tuple(_rewrite_hint(argument, rule) for argument in arguments)
     if new_arguments == arguments:
         return rule(hint)
     origin: Any = typing.Union if _is_union(hint) else typing.get_origin(hint)
@@ -131,7 +131,7 @@ def _list_for_iterable(hint: Any) -> Any:
     return types.GenericAlias(list, typing.get_args(hint) or Any)
 
 
-def _without_paths_next_to_text(hint: Any) -> Any:
+def _drop_paths_from_str_union(hint: Any) -> Any:
     """Rewrite `str | Path` to `str`: both are strings in JSON, and the function accepts strings."""
     members = typing.get_args(hint)
     if not _is_union(hint) or str not in members:
@@ -148,14 +148,15 @@ class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `regi
     """Stands in for an enum that msgspec rejects, so that msgspec calls `_decode_hook` for the member."""
 
     members: ClassVar[list[enum.Enum]]
-    forms: ClassVar[list[Any]]  # one per member
+    json_values: ClassVar[list[Any]]  # one per member
 
     @classmethod
     def member_for(cls, value: Any) -> enum.Enum:
-        for member, form in zip(cls.members, cls.forms, strict=True):
-            if form == value and isinstance(form, bool) == isinstance(value, bool):  # In Python, True equals 1.0.
+        for member, json_value in zip(cls.members, cls.json_values, strict=True):
+            # In Python, True equals 1.0.
+            if json_value == value and isinstance(json_value, bool) == isinstance(value, bool):
                 return member
-        raise ValueError(f"Expected one of {cls.forms}")
+        raise ValueError(f"Expected one of {cls.json_values}")
 
 
 def _stand_in_for_enum(hint: Any) -> Any:
@@ -165,9 +166,9 @@ def _stand_in_for_enum(hint: Any) -> Any:
     members = list(hint.__members__.values())
     if {type(member.value) for member in members} in ({str}, {int}):
         return hint
-    forms = msgspec.json.decode(to_json(members, hint.__name__))
-    stand_in = abc.ABCMeta(hint.__name__, (_EnumStandIn,), {"members": members, "forms": forms})
-    stand_in.register(hint)  # msgspec checks that `_from_json` returns an instance of the stand-in.
+    json_values = msgspec.json.decode(to_json(members, hint.__name__))
+    stand_in = abc.ABCMeta(hint.__name__, (_EnumStandIn,), {"members": members, "forms": json_values})
+    stand_in.register(hint)  # msgspec checks that `_decode_hook` returns an instance of the stand-in.
     return stand_in
 
 
@@ -178,7 +179,7 @@ def _is_path(kind: Any) -> bool:
     return kind is os.PathLike or _is_subclass(kind, PurePath)
 
 
-def _refuse_unknown_classes(hint: Any) -> None:
+def _reject_unknown_classes(hint: Any) -> None:
     """Raise TypeError if the hint contains a class that `_decode_hook` cannot construct."""
     schema_for(hint)  # Building the schema raises for such a class.
     for part in _parts_of(hint, seen=[]):  # A dict's schema ignores its keys.
@@ -189,7 +190,7 @@ def _refuse_unknown_classes(hint: Any) -> None:
                 raise TypeError("an enum can be a key only if its values are all text or all integers")
 
 
-def _schema_of(kind: type) -> dict[str, Any]:
+def _schema_hook(kind: type) -> dict[str, Any]:
     """Return the JSON Schema of a class that msgspec does not support.
 
     Raises TypeError if `_decode_hook` cannot construct it.
@@ -206,7 +207,7 @@ def _schema_of(kind: type) -> dict[str, Any]:
     raise TypeError(f"{class_name(kind)} cannot be made from JSON")
 
 
-def _from_json(hint: Any, value: Any) -> Any:
+def _decode_hook(hint: Any, value: Any) -> Any:
     """Construct a type that msgspec does not support.
 
     Raises TypeError and ValueError, which msgspec reports together with the location.
@@ -217,17 +218,17 @@ def _from_json(hint: Any, value: Any) -> Any:
     if issubclass(kind, _EnumStandIn):
         return kind.member_for(value)
     if _is_path(kind):
-        text = _checked(value, str)
+        text = _convert(value, str)
         return Path(text) if kind is os.PathLike else kind(text)
     if kind is Fraction:
-        return _fraction(_checked(value, str | int))
+        return _parse_fraction(_convert(value, str | int))
     for base in _SCALAR_NAMES:
         if issubclass(kind, base):
-            return kind(_checked(value, base))
+            return kind(_convert(value, base))
     raise TypeError(f"{class_name(kind)} cannot be made from JSON")
 
 
-def _checked(value: Any, kind: Any) -> Any:
+def _convert(value: Any, kind: Any) -> Any:
     """Return a JSON value as the type `kind`. Raises ValueError if it has another type."""
     try:
         return msgspec.convert(value, kind)
@@ -235,7 +236,7 @@ def _checked(value: Any, kind: Any) -> Any:
         raise ValueError(str(error)) from None  # msgspec adds the location only to errors other than its own.
 
 
-def _fraction(value: str | int) -> Fraction:
+def _parse_fraction(value: str | int) -> Fraction:
     numerator, _, denominator = str(value).partition("/")  # Fraction("1e999999999") itself would take hours.
     try:
         return Fraction(int(numerator), int(denominator or 1))
@@ -288,7 +289,7 @@ def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
         except pydantic.ValidationError as error:
             first = error.errors()[0]
             keys = first["loc"][1:]  # without the index in the wrapping list
-            place = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys)
-            raise msgspec.ValidationError(f"{first['msg']} - at `${place}`") from None
+            location = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys)
+            raise msgspec.ValidationError(f"{first['msg']} - at `${location}`") from None
 
     return read

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from taskd.client.handler.hint_reader import HintReader, decoder_for, is_pydantic_field, schema_for
-from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.util.formats.param_schema import SCHEMA_BYTES_MAX, ParamsValidator, describe_params_error
 
 _NO_PARAMS = b"{}"
 _REQUIRED = inspect.Parameter.empty  # The `default` of a parameter that has no default.
@@ -42,23 +42,23 @@ class Parameters:
         self._extra_reader: HintReader | None = None  # reads the values for **keywords, if the function has them
         declared = list(inspect.signature(function).parameters.values())
         if takes_params:
-            whole = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
-            readers = [whole]
-            kind = whole.kind
-            self._decode = whole.read
+            params_reader = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
+            readers = [params_reader]
+            msgspec_type = params_reader.msgspec_type
+            self._decode = params_reader.read
         else:
             for parameter in declared:
                 self._add(function, parameter)
             readers = [parameter.reader for parameter in self._named.values()]
-            kind = _struct_of(self._named.values(), is_open=self._extra_reader is not None)
-            self._decode = decoder_for(kind)
-        schema = schema_for(kind)
+            msgspec_type = _make_struct(self._named.values(), allows_extra=self._extra_reader is not None)
+            self._decode = decoder_for(msgspec_type)
+        schema = schema_for(msgspec_type)
         _allow_combined_flags(schema, readers)
         # msgspec silently drops unknown fields of dataclasses and TypedDicts. So params with such types also go through
         # the Checker that the leader uses.
-        needs_check = _close_objects(schema, keeps_root_open=self._extra_reader is not None)
+        needs_check = _forbid_unknown_fields(schema, should_skip_root=self._extra_reader is not None)
         text = msgspec.json.encode(schema)
-        self._checker = Checker(text) if needs_check else None
+        self._checker = ParamsValidator(text) if needs_check else None
         self.schema = text if len(text) <= SCHEMA_BYTES_MAX else b"{}"
 
     def bind(self, params: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -69,8 +69,8 @@ class Parameters:
         try:
             value = self._decode(params)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            is_open = self._takes_params or self._extra_reader is not None
-            raise InvalidParams(wrong_params(error, None if is_open else tuple(self._named))) from None
+            allows_extra = self._takes_params or self._extra_reader is not None
+            raise InvalidParams(describe_params_error(error, None if allows_extra else tuple(self._named))) from None
         if self._takes_params:
             return (value,), {}
         return (), self._keywords(value, params)
@@ -107,23 +107,23 @@ def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
     try:
         return reader.read(raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidParams(wrong_params(error, top=f"params.{name}")) from None
+        raise InvalidParams(describe_params_error(error, root_name=f"params.{name}")) from None
 
 
-def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:
+def _make_struct(parameters: Iterable[_Parameter], *, allows_extra: bool) -> Any:
     """Return a Struct class with one field per parameter. With `allows_extra`, it tolerates unknown fields."""
     required: list[Any] = []
     optional: list[Any] = []
     for parameter in parameters:
         if parameter.default is _REQUIRED:
-            required.append((parameter.name, parameter.reader.kind))
+            required.append((parameter.name, parameter.reader.msgspec_type))
         else:
-            default = msgspec.field(default_factory=partial(_same, parameter.default))
-            optional.append((parameter.name, parameter.reader.kind, default))
-    return msgspec.defstruct("Params", required + optional, forbid_unknown_fields=not is_open)
+            default = msgspec.field(default_factory=partial(_identity, parameter.default))
+            optional.append((parameter.name, parameter.reader.msgspec_type, default))
+    return msgspec.defstruct("Params", required + optional, forbid_unknown_fields=not allows_extra)
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     """Return `value`. As a default factory, this passes on the function's own default object, as a normal call does."""
     return value
 
@@ -139,11 +139,11 @@ def _allow_combined_flags(schema: dict[str, Any], readers: list[HintReader]) -> 
             definition.pop("enum", None)
 
 
-def _close_objects(schema: dict[str, Any], *, keeps_root_open: bool) -> bool:
+def _forbid_unknown_fields(schema: dict[str, Any], *, should_skip_root: bool) -> bool:
     """Forbid unknown fields in all objects with named fields. Returns whether any object allowed them before."""
     has_changed = False
     for name, definition in schema.get("$defs", {}).items():
-        if keeps_root_open and schema["$ref"] == f"#/$defs/{name}":
+        if should_skip_root and schema["$ref"] == f"#/$defs/{name}":
             continue
         if "properties" in definition and "additionalProperties" not in definition:
             definition["additionalProperties"] = False
@@ -166,33 +166,35 @@ def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -
     """Return one parameter, or those that `**keywords: Unpack[...]` stands for. Raises UnusableHint."""
     name = declared.name
     annotation = Any if declared.annotation is declared.empty else declared.annotation
-    written = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+    annotation_text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
     if any(kind.__module__ == "fastapi.params" for kind in type(declared.default).__mro__):
         marker = type(declared.default).__name__
         raise UnusableHint(
-            f"`{name}: {written} = {marker}(...)` cannot be used: FastAPI does not call a handler, so the function "
+            f"`{name}: {annotation_text} = {marker}(...)` cannot be used: FastAPI does not call a handler, "
+            "so the function "
             f"would get the {marker} object itself. Use a regular default, or get the value inside the function"
         )
     if is_pydantic_field(declared.default):
         raise UnusableHint(
-            f"`{name}: {written} = Field(...)` cannot be used: the function would get the Field itself as its default. "
-            f"Write `{name}: Annotated[{written}, Field(...)] = default`"
+            f"`{name}: {annotation_text} = Field(...)` cannot be used: the function would get the Field itself as its "
+            "default. "
+            f"Write `{name}: Annotated[{annotation_text}, Field(...)] = default`"
         )
     try:
-        hint = _resolved(function, annotation)
+        hint = _resolve_annotation(function, annotation)
         is_keywords = declared.kind is declared.VAR_KEYWORD
         if is_keywords and typing.get_origin(hint) is typing.Unpack:
-            return list(_unpacked(typing.get_args(hint)[0]))
+            return list(_unpack_typed_dict(typing.get_args(hint)[0]))
         return [_Parameter(name, HintReader(hint), declared.default, takes_other_names=is_keywords)]
     except NameError as error:
         problem = f"{_first_line(error)}. Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
     except Exception as error:  # A hint is code, and can raise anything.
         advice = "Use a type that docs/how-to/python-tasks.md lists, or `Any` to get the plain JSON value"
         problem = f"{_first_line(error)}. {advice}"
-    raise UnusableHint(f"`{name}: {written}` cannot be used: {problem}")
+    raise UnusableHint(f"`{name}: {annotation_text}` cannot be used: {problem}")
 
 
-def _unpacked(typed_dict: Any) -> Iterator[_Parameter]:
+def _unpack_typed_dict(typed_dict: Any) -> Iterator[_Parameter]:
     """Yield a parameter for each key. Propagates `HintReader`'s exceptions."""
     if not hasattr(typed_dict, "__required_keys__"):
         raise TypeError("Unpack needs a TypedDict")
@@ -213,16 +215,16 @@ def _first_line(error: Exception) -> str:
     return str(error).partition("\n")[0].rstrip(".")
 
 
-def _resolved(function: Callable[..., Any], annotation: Any) -> Any:
+def _resolve_annotation(function: Callable[..., Any], annotation: Any) -> Any:
     """Evaluate one annotation, which may be a string, in the namespace of the function's module and class.
 
     The function's other hints, such as its return type, are not evaluated.
     """
-    defined = inspect.unwrap(function.func if isinstance(function, partial) else function)
-    module = inspect.getmodule(defined)
-    in_module = getattr(defined, "__globals__", vars(module) if module else {})
-    in_class: dict[str, Any] = {}
+    unwrapped = inspect.unwrap(function.func if isinstance(function, partial) else function)
+    module = inspect.getmodule(unwrapped)
+    module_names = getattr(unwrapped, "__globals__", vars(module) if module else {})
+    class_names: dict[str, Any] = {}
     if inspect.ismethod(function):
-        in_class = dict(inspect.getmembers_static(type(function.__self__), inspect.isclass))
+        class_names = dict(inspect.getmembers_static(type(function.__self__), inspect.isclass))
     holder = types.SimpleNamespace(__annotations__={"hint": annotation})
-    return typing.get_type_hints(holder, in_module, in_class, include_extras=True)["hint"]
+    return typing.get_type_hints(holder, module_names, class_names, include_extras=True)["hint"]

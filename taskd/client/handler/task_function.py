@@ -104,7 +104,7 @@ class TaskFunction(Protocol[Arguments, Returned_co]):
         """See `TaskSubmitter.with_options`."""
 
 
-def add_submitting(
+def add_submit_methods(
     function: Callable[Arguments, Returned], type: str, options: Mapping[str, Any]
 ) -> TaskFunction[Arguments, Returned]:
     """Add the attributes of a TaskFunction to a function. It remains a regular function for `inspect` and `pickle`."""
@@ -142,7 +142,7 @@ _destinations = [TaskDestination(_submit, _asubmit)]  # The last one applies.
 
 
 @contextmanager
-def replaced_destination(destination: TaskDestination) -> Iterator[None]:
+def override_destination(destination: TaskDestination) -> Iterator[None]:
     """Send the tasks of all threads to another destination within the block."""
     _destinations.append(destination)
     try:

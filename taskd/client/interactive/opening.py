@@ -13,10 +13,10 @@ from taskd.client.request import Json
 from taskd.client.transport import Transport
 from taskd.client.wait_notes import WaitNotes
 from taskd.errors import TaskdError
-from taskd.util.ipc.stream_frames import FrameKind, StreamEnd, request_head
+from taskd.util.ipc.stream_frames import FrameKind, StreamEnd, build_stream_request
 from taskd.util.system import paths
 
-ANSWER_TIMEOUT_S = 20.0
+RESPONSE_TIMEOUT_S = 20.0
 STREAM_FAILED = 125  # Exit code when taskd itself fails, rather than the command.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
@@ -37,7 +37,7 @@ class StreamRefused(TaskdError):
     def __init__(self, content: bytes) -> None:
         fields = read_fields(content)
         super().__init__(str(fields.get("message")))
-        self.exit_code = exit_code_in(fields)
+        self.exit_code = parse_exit_code(fields)
 
 
 class OpenStream(NamedTuple):
@@ -56,14 +56,14 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
 
     Raises ApiError, NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
     """
-    answer = json.loads(transport.request(endpoints.open_stream(task_id)))
+    response = json.loads(transport.request(endpoints.open_stream(task_id)))
     try:
-        end = StreamEnd(paths.files_socket(transport.path), request_head(answer["stream"], "client"))
+        end = StreamEnd(paths.files_socket(transport.path), build_stream_request(response["stream"], "client"))
     except OSError as error:
         raise StreamBroken(f"the daemon's file server is not responding: {error}") from None
     try:
         end.send_json(FrameKind.OPEN, **request)
-        (kind, content), *rest = _first_frames(end)
+        (kind, content), *rest = _receive_first_frames(end)
         if kind != FrameKind.OPENED:
             raise StreamRefused(content)
     except BaseException:
@@ -72,7 +72,7 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
     port = read_fields(content).get("port")
     if not isinstance(port, int) or not 0 < port <= 65535:
         port = 0
-    return OpenStream(end, rest, answer["worker"], port)
+    return OpenStream(end, rest, response["worker"], port)
 
 
 def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str], None]) -> bool:
@@ -80,10 +80,10 @@ def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str],
     pause_s = POLL_S_MIN
     notes = WaitNotes("the task")
     while True:
-        why = json.loads(transport.request(endpoints.explain(task_id)))
-        if why["state"] not in _NOT_STARTED and why["reason"] != "Setup":
-            return bool(why["state"] == "running")
-        if pause_s == POLL_S_MAX and (line := notes.line_for(why, time.monotonic())):
+        explanation = json.loads(transport.request(endpoints.explain(task_id)))
+        if explanation["state"] not in _NOT_STARTED and explanation["reason"] != "Setup":
+            return bool(explanation["state"] == "running")
+        if pause_s == POLL_S_MAX and (line := notes.line_for(explanation, time.monotonic())):
             warn(line)
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.5, POLL_S_MAX)
@@ -98,7 +98,7 @@ def read_fields(content: bytes) -> Json:
     return fields if isinstance(fields, dict) else {}
 
 
-def exit_code_in(fields: Json) -> int:
+def parse_exit_code(fields: Json) -> int:
     """Return the exit code in a frame's fields, or STREAM_FAILED if it is missing or invalid."""
     code = fields.get("exit_code")
     if isinstance(code, int) and 0 <= code <= 255:
@@ -106,15 +106,15 @@ def exit_code_in(fields: Json) -> int:
     return STREAM_FAILED
 
 
-def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
+def _receive_first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
     """Send what is buffered, and wait for the shim's first frames. Raises StreamBroken if none arrive in time."""
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
-    while not end.is_closed and (left_s := deadline - time.monotonic()) > 0:
-        wait_for([end.fileno()], [end.fileno()] if end.wants_to_write else [], left_s)
+    deadline = time.monotonic() + RESPONSE_TIMEOUT_S
+    while not end.is_closed and (remaining_s := deadline - time.monotonic()) > 0:
+        wait_for([end.fileno()], [end.fileno()] if end.wants_to_write else [], remaining_s)
         end.flush()
         if frames := end.receive():
             return frames
-    raise StreamBroken(end.refusal or "the task's machine is not responding")
+    raise StreamBroken(end.rejection or "the task's machine is not responding")
 
 
 def wait_for(readers: list[int], writers: list[int], timeout_s: float | None = None) -> set[int]:
@@ -123,7 +123,7 @@ def wait_for(readers: list[int], writers: list[int], timeout_s: float | None = N
     for writer in writers:
         events[writer] = events.get(writer, 0) | select.POLLOUT
     poll = select.poll()
-    for descriptor, wanted in events.items():
-        poll.register(descriptor, wanted)
+    for descriptor, mask in events.items():
+        poll.register(descriptor, mask)
     ready = poll.poll(None if timeout_s is None else timeout_s * 1000)
-    return {descriptor for descriptor, found in ready if found & ~select.POLLOUT and descriptor in readers}
+    return {descriptor for descriptor, occurred in ready if occurred & ~select.POLLOUT and descriptor in readers}

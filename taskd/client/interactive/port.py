@@ -12,12 +12,12 @@ from taskd.client.errors import ApiError
 from taskd.client.interactive.opening import OpenStream, StreamRefused, open_stream, wait_for, wait_until_running
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK, FrameKind, reset_at_close
+from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK, FrameKind, set_reset_on_close
 
 CONNECTIONS_MAX = 100  # Further connections wait.
 PAUSE_S_MIN = 0.2
 PAUSE_S_MAX = 5.0  # Each poll adds a line to the audit log.
-FINISH_S = 30.0
+DRAIN_TIMEOUT_S = 30.0
 
 
 class PortForwarder:
@@ -51,20 +51,20 @@ class PortForwarder:
 
     def finish(self) -> None:
         """Give local clients time to read the last data from a finished task."""
-        deadline = time.monotonic() + FINISH_S
+        deadline = time.monotonic() + DRAIN_TIMEOUT_S
         while self._forwarding and time.monotonic() < deadline:
             time.sleep(PAUSE_S_MIN)
 
     def _listen(self) -> None:
         """Wait until the task is listening, then listen locally and forward each connection in its own thread."""
-        described = self._wait_for_task_port()
-        if described is None:
+        probe = self._wait_for_task_port()
+        if probe is None:
             return
         try:  # With the same number on both sides, the addresses that the program prints work here too.
-            listener = socket.create_server((LOOPBACK, described.port))
+            listener = socket.create_server((LOOPBACK, probe.port))
         except OSError:
             listener = socket.create_server((LOOPBACK, 0))
-        self._on_listening(listener.getsockname()[1], described.worker)
+        self._on_listening(listener.getsockname()[1], probe.worker)
         while self._connection_slots.acquire():
             threading.Thread(target=self._forward, args=[self._accept(listener)], daemon=True).start()
 
@@ -73,7 +73,7 @@ class PortForwarder:
         while True:
             try:
                 connection = listener.accept()[0]
-                reset_at_close(connection, is_wanted=True)
+                set_reset_on_close(connection, is_enabled=True)
                 self._forwarding.add(connection)
                 return connection
             except OSError as error:
@@ -88,12 +88,12 @@ class PortForwarder:
         pause_s = PAUSE_S_MIN
         while True:
             try:
-                if not wait_until_running(self._transport, self._task_id, lambda why: None):
+                if not wait_until_running(self._transport, self._task_id, lambda reason: None):
                     return None
-                described = open_stream(self._transport, self._task_id, kind="describe", port=self._port)
-                described.end.close()
-                if described.port:
-                    return described
+                probe = open_stream(self._transport, self._task_id, kind="describe", port=self._port)
+                probe.end.close()
+                if probe.port:
+                    return probe
                 if self._port:
                     self._warn_if_new(f"waiting until a program of the task's user listens on port {self._port}")
                 elif pause_s == PAUSE_S_MAX:
@@ -157,8 +157,8 @@ class ForwardedConnection:
                 if end.is_closed and self._is_receiving:
                     return
                 has_more_to_send = self._is_sending or end.wants_to_write
-                is_sending_over = end.is_closed or not has_more_to_send
-                if self._is_shut_down and is_sending_over:
+                is_sending_done = end.is_closed or not has_more_to_send
+                if self._is_shut_down and is_sending_done:
                     return
                 ready = self._wait()
                 end.flush()
@@ -183,7 +183,7 @@ class ForwardedConnection:
             with contextlib.suppress(BlockingIOError):
                 del self._unwritten[: self._connection.send(self._unwritten)]
         if not (self._unwritten or self._is_receiving or self._is_shut_down):
-            reset_at_close(self._connection, is_wanted=False)
+            set_reset_on_close(self._connection, is_enabled=False)
             self._connection.shutdown(socket.SHUT_WR)
             self._is_shut_down = True
 

@@ -22,7 +22,7 @@ def use_task_terminal(transport: Transport, task_id: str, warn: Callable[[str], 
         if wait_until_running(transport, task_id, warn):
             use_terminal(transport, task_id, TASK_TERMINAL, (), warn)
     except TaskdError as error:
-        has_ended = isinstance(error, StreamRefused) or (isinstance(error, ApiError) and error.status == 409)
-        if not has_ended:
+        has_finished = isinstance(error, StreamRefused) or (isinstance(error, ApiError) and error.status == 409)
+        if not has_finished:
             transport.request(endpoints.cancel_once(task_id))
             raise

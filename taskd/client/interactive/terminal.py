@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.interactive.copying import copy_process
 from taskd.client.interactive.opening import OpenStream, StreamBroken, open_stream
+from taskd.client.interactive.relay import relay_process
 from taskd.client.transport import Transport
 from taskd.errors import NoDaemon
 from taskd.util.ipc.stream_frames import FrameKind
 
-ATTACH_AGAIN_S = 300.0  # as long as the shim keeps a terminal without a client
-FIRST_ATTACH_S = 15.0
+REATTACH_TIMEOUT_S = 300.0  # as long as the shim keeps a terminal without a client
+ATTACH_TIMEOUT_S = 15.0
 SILENCE_S = 5.0  # Short, because Ctrl-C works again only after this, and reattaching is cheap.
 PAUSE_S = 0.2
 # Resets what a disconnected full-screen program leaves behind: mouse reporting, bracketed paste, keypad mode, a hidden
@@ -57,9 +57,9 @@ def use_terminal(
             if kind == "attach":
                 warn("connected again; some keys or output may be lost")
             kind = "attach"
-            with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
-                on_ready = {changes: partial(_send_size, stream, changes)}
-                exit_code = copy_process(stream, input_file=0, write=_write, on_ready=on_ready, silence_s=SILENCE_S)
+            with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as resize_fd:
+                on_ready = {resize_fd: partial(_send_size, stream, resize_fd)}
+                exit_code = relay_process(stream, input_file=0, write=_write, on_ready=on_ready, silence_s=SILENCE_S)
                 has_exited_normally = exit_code <= 128  # A higher code means that a signal killed the program.
                 return exit_code
             warn("the connection was lost, and the terminal is waiting; connecting again. Ctrl-C gives up")
@@ -71,10 +71,10 @@ def use_terminal(
 
 def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
     """Open a stream to the task's terminal, retrying for a while after transient errors."""
-    deadline = time.monotonic() + (ATTACH_AGAIN_S if request["kind"] == "attach" else FIRST_ATTACH_S)
+    deadline = time.monotonic() + (REATTACH_TIMEOUT_S if request["kind"] == "attach" else ATTACH_TIMEOUT_S)
     while True:
         try:
-            return open_stream(transport, task_id, term=os.environ.get("TERM", "xterm"), **_size(), **request)
+            return open_stream(transport, task_id, term=os.environ.get("TERM", "xterm"), **_window_size(), **request)
         except (ApiError, ConnectionLost, NoDaemon, StreamBroken) as error:
             is_final = isinstance(error, ApiError) and error.status not in (429, 503)
             if is_final or time.monotonic() > deadline:
@@ -85,14 +85,14 @@ def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
 @contextlib.contextmanager
 def _raw_mode() -> Iterator[None]:
     """Put the user's terminal into raw mode for the block, so that keys such as Ctrl-C go to the remote terminal."""
-    before = termios.tcgetattr(0)
+    saved_attributes = termios.tcgetattr(0)
     try:
         tty.setraw(0, termios.TCSADRAIN)
         yield
     finally:
         with contextlib.suppress(termios.error):  # The terminal is gone.
             if not is_in_background():
-                termios.tcsetattr(0, termios.TCSADRAIN, before)
+                termios.tcsetattr(0, termios.TCSADRAIN, saved_attributes)
 
 
 @contextlib.contextmanager
@@ -101,26 +101,26 @@ def _size_changes() -> Iterator[int]:
     read_end, write_end = os.pipe()
     os.set_blocking(write_end, False)
 
-    def note(*_: object) -> None:
+    def on_resize(*_: object) -> None:
         with contextlib.suppress(BlockingIOError):
             os.write(write_end, b".")
 
-    before = signal.signal(signal.SIGWINCH, note)
+    previous_handler = signal.signal(signal.SIGWINCH, on_resize)
     try:
         yield read_end
     finally:
-        signal.signal(signal.SIGWINCH, before)
+        signal.signal(signal.SIGWINCH, previous_handler)
         os.close(read_end)
         os.close(write_end)
 
 
-def _send_size(stream: OpenStream, changes: int) -> None:
+def _send_size(stream: OpenStream, resize_fd: int) -> None:
     """Empty the pipe from `_size_changes`, and send the window's new size to the remote terminal."""
-    os.read(changes, 4096)
-    stream.end.send_json(FrameKind.RESIZE, **_size())
+    os.read(resize_fd, 4096)
+    stream.end.send_json(FrameKind.RESIZE, **_window_size())
 
 
-def _size() -> dict[str, int]:
+def _window_size() -> dict[str, int]:
     size = os.get_terminal_size(1)
     return {"rows": size.lines or 24, "columns": size.columns or 80}
 

@@ -10,7 +10,7 @@ class WorkerSystems(NamedTuple):
     """The Python versions and CPU architectures that at least one worker has."""
 
     pythons: Collection[str] = ()  # minor versions, such as "3.11"
-    processors: Collection[str] = ()  # such as "x86_64"
+    architectures: Collection[str] = ()  # such as "x86_64"
 
 
 class EnvironmentChoice(NamedTuple):

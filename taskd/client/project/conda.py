@@ -18,13 +18,13 @@ from taskd.client.project.requirements import path_of_url
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 from taskd.files.environment_archive import CondaList
-from taskd.util.formats.urls import without_login
+from taskd.util.formats.urls import strip_url_credentials
 
 OLDEST_GLIBC = "2.17"  # micromamba itself needs this version.
 _GLIBC = re.compile(r"__glibc *>= *(2\.[0-9]+)")
 _FILE_BYTES_MAX = 1 << 20
 _Content = TypeVar("_Content")
-_NO_PACKAGE = re.compile(
+_TRIVIAL_DEPENDENCY = re.compile(
     r"#.*|(-r|--requirement)[ =]*(file:)?(\./)?requirements\.txt"
     r"|([\w-]+::)?\b(python|pip|setuptools|wheel)\b( *[=<>~!0-9][\w.*=<>~!,]*)?"
 )
@@ -66,10 +66,10 @@ class CondaEnvironment:
     @property
     def glibc(self) -> str:
         """The oldest glibc version that all packages support."""
-        needs = (_GLIBC.match(need) for record in self.records for need in record.depends)
-        return max([OLDEST_GLIBC, *(found[1] for found in needs if found)], key=Version)
+        matches = (_GLIBC.match(dependency) for record in self.records for dependency in record.depends)
+        return max([OLDEST_GLIBC, *(match[1] for match in matches if match)], key=Version)
 
-    def has_installed(self, info: Path) -> bool:
+    def owns_package(self, info: Path) -> bool:
         """Whether conda installed the package with this .dist-info or .egg-info.
 
         This checks conda's own file lists, because the package's INSTALLER file is not reliable.
@@ -88,8 +88,8 @@ class CondaEnvironment:
         """
         contents: dict[str, bytes | Path] = {environment_archive.MICROMAMBA: find_micromamba()}
         packages = []
-        for record in self._in_order_of_installation():
-            url = without_login(record.url or "")
+        for record in self._install_order():
+            url = strip_url_credentials(record.url or "")
             if url.startswith("file:") and (path := path_of_url(url)).is_file():
                 url = f"channel/{record.subdir}/{path.name}"
                 contents[url] = path
@@ -99,16 +99,18 @@ class CondaEnvironment:
                     "install it again, from a channel or from a file"
                 )
             packages.append(f"{url}#{record.sha256 or record.md5 or ''}".rstrip("#"))
-        variables = {name: without_login(text) for name, text in self._variables().items()}
-        scripts = {name: without_login(text) for name, text in self._scripts().items()}
-        listed = CondaList(packages, variables, scripts, str(self.prefix))
-        return contents | {environment_archive.CONDA: msgspec.json.encode(listed)}
+        variables = {name: strip_url_credentials(text) for name, text in self._variables().items()}
+        scripts = {name: strip_url_credentials(text) for name, text in self._scripts().items()}
+        conda_list = CondaList(packages, variables, scripts, str(self.prefix))
+        return contents | {environment_archive.CONDA: msgspec.json.encode(conda_list)}
 
-    def with_logins(self) -> list[str]:
+    def names_with_credentials(self) -> list[str]:
         """Return the variables and scripts that have credentials in a URL. The credentials are removed before
         sending.
         """
-        return [name for name, text in (self._variables() | self._scripts()).items() if without_login(text) != text]
+        return [
+            name for name, text in (self._variables() | self._scripts()).items() if strip_url_credentials(text) != text
+        ]
 
     def _variables(self) -> dict[str, str]:
         """Return the environment variables stored by `conda env config vars set`."""
@@ -124,7 +126,7 @@ class CondaEnvironment:
         paths = sorted(self.prefix.glob(pattern))
         return (path for path in paths if path.relative_to(self.prefix).as_posix() not in self._files)
 
-    def _in_order_of_installation(self) -> list[CondaRecord]:
+    def _install_order(self) -> list[CondaRecord]:
         """Return the packages, each after its dependencies, because installing it may run them."""
         unvisited = {record.name: record for record in self.records}
         ordered: list[CondaRecord] = []
@@ -141,9 +143,9 @@ class CondaEnvironment:
         return ordered
 
 
-def _read(path: Path, kind: type[_Content]) -> _Content:
+def _read(path: Path, content_type: type[_Content]) -> _Content:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return msgspec.json.decode(path.read_bytes(), type=content_type)
     except ValueError as error:
         raise InvalidRequest(f"{path} is corrupt ({error}): create that conda environment again") from None
 
@@ -167,6 +169,6 @@ def environment_file(root: Path) -> Path | None:
             text = path.read_text("utf-8", "replace")
             packages = re.search(r"^dependencies:(.*?)(?=^\w|\Z)", text, re.MULTILINE | re.DOTALL)
             is_for_conda = re.search("env|conda", path.stem) or re.search("^channels:", text, re.MULTILINE)
-            if packages and is_for_conda and re.search(r"\w", _NO_PACKAGE.sub("", packages[1])):
+            if packages and is_for_conda and re.search(r"\w", _TRIVIAL_DEPENDENCY.sub("", packages[1])):
                 return path
     return None

@@ -64,7 +64,7 @@ class Project(NamedTuple):
         return self.manifest is not None and self.manifest.name not in (PYPROJECT, REQUIREMENTS)
 
 
-def find_project(directory: str, words: Sequence[str] = ()) -> Project:
+def find_project(directory: str, command_args: Sequence[str] = ()) -> Project:
     """Find the project that a directory belongs to, for a given command. Raises InvalidRequest and OSError.
 
     The root is the nearest enclosing directory that lists packages, or the uv workspace that it belongs to. Failing
@@ -73,27 +73,27 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
     """
     start = Path(directory)
     candidates = directories_upwards(start)
-    package = next((candidate for candidate in candidates if _manifest_in(candidate)), None)
+    package = next((candidate for candidate in candidates if _find_manifest(candidate)), None)
     if package is not None:
-        root = _workspace_of(package, candidates)
+        root = _find_workspace_root(package, candidates)
     else:
         root = next((candidate for candidate in candidates if (candidate / ".git").exists()), start)
     if root in (Path.home(), Path(root.anchor)):
         raise InvalidRequest(f"--project would send all of {root}: change to the directory of your project first")
     pinned = _pinned_python([candidate for candidate in candidates if candidate.is_relative_to(root)])
-    if (script := _script_in(start, words)) is not None:
+    if (script := _find_script(start, command_args)) is not None:
         lock = Path(f"{script}.lock")
         requires = str(read_metadata(script).get("requires-python", ""))
         return Project(str(root), script, lock if lock.exists() else None, requires)
     if package is None:
         return Project(str(root), pinned_python=pinned)
-    manifest = _manifest_in(package)
+    manifest = _find_manifest(package)
     is_locked = manifest == package / PYPROJECT and (root / LOCK).exists()
     requires = _required_python(read_metadata(package / PYPROJECT))
     return Project(str(root), manifest, root / LOCK if is_locked else None, requires, pinned)
 
 
-def why_unreadable(project: Project) -> str:
+def unresolvable_reason(project: Project) -> str:
     """Return why uv cannot resolve the project's manifest without a lock file, or "" if it can."""
     manifest = project.manifest
     if manifest is None or manifest.name != PYPROJECT:
@@ -132,19 +132,19 @@ def read_metadata(path: Path) -> dict[str, Any]:
     try:
         if path.suffix == ".toml":
             return tomllib.loads(path.read_text("utf-8-sig"))
-        return tomllib.loads("".join(line[2:] or "\n" for line in _header_of(path).splitlines(keepends=True)))
+        return tomllib.loads("".join(line[2:] or "\n" for line in _read_script_header(path).splitlines(keepends=True)))
     except ValueError as error:
         raise InvalidRequest(f"{path} is not valid TOML: {error}") from None
 
 
-def declared_name(pyproject: Path, *, reads_poetry: bool = False) -> str:
+def declared_name(pyproject: Path, *, should_read_poetry: bool = False) -> str:
     """Return the canonical package name in a pyproject.toml, or "". Raises InvalidRequest.
 
     With `should_read_poetry`, [tool.poetry] stands in for a missing [project], as it does when the package is built.
     """
     metadata = read_metadata(pyproject)
     table = metadata.get("project", {})
-    if reads_poetry and not table:
+    if should_read_poetry and not table:
         table = metadata.get("tool", {}).get("poetry", {})
     return canonicalize_name(str(table.get("name", "")))
 
@@ -183,9 +183,9 @@ def directories_upwards(start: Path) -> list[Path]:
     code.
     """
     trusted = {0, start.stat().st_uid}
-    found = [start]
+    directories = [start]
     for parent in start.parents:
-        if (found[-1] / ".git").exists() or parent in (Path.home(), Path(parent.anchor)):
+        if (directories[-1] / ".git").exists() or parent in (Path.home(), Path(parent.anchor)):
             break
         status = parent.stat()
         if os.name == "posix":
@@ -193,11 +193,11 @@ def directories_upwards(start: Path) -> list[Path]:
             is_foreign = status.st_uid not in {*trusted, os.geteuid()}
             if is_world_writable or is_foreign:
                 break
-        found.append(parent)
-    return found
+        directories.append(parent)
+    return directories
 
 
-def _manifest_in(directory: Path) -> Path | None:
+def _find_manifest(directory: Path) -> Path | None:
     """Return the file that lists this directory's packages: its pyproject.toml, its requirements.txt, or None.
 
     A pyproject.toml takes precedence if uv can read dependencies from it, or if it has a lock file. One that has only
@@ -216,14 +216,14 @@ def _manifest_in(directory: Path) -> Path | None:
     return directory / PYPROJECT if project or is_only_for_uv(metadata) else None
 
 
-def _workspace_of(package: Path, candidates: list[Path]) -> Path:
+def _find_workspace_root(package: Path, candidates: list[Path]) -> Path:
     """Return the root of the nearest uv workspace that has `package` as a member, or else `package` itself."""
-    for above in candidates[candidates.index(package) + 1 :]:
-        workspace = uv_settings(above / PYPROJECT).get("workspace", {})
-        name = package.relative_to(above).as_posix()
+    for ancestor in candidates[candidates.index(package) + 1 :]:
+        workspace = uv_settings(ancestor / PYPROJECT).get("workspace", {})
+        name = package.relative_to(ancestor).as_posix()
         is_member = any(fnmatchcase(name, pattern) for pattern in workspace.get("members", ()))
         if is_member and not any(fnmatchcase(name, pattern) for pattern in workspace.get("exclude", ())):
-            return above
+            return ancestor
     return package
 
 
@@ -231,23 +231,23 @@ def _pinned_python(directories: list[Path]) -> str:
     """Return the minor version in the nearest .python-version, or "" if it has, say, a pyenv environment name."""
     for directory in directories:
         if (path := directory / ".python-version").is_file():
-            found = re.search(r"^(?:c?python[-@]?)?(3\.[0-9]+)", path.read_text("utf-8", "replace"), re.MULTILINE)
-            return found[1] if found else ""
+            match = re.search(r"^(?:c?python[-@]?)?(3\.[0-9]+)", path.read_text("utf-8", "replace"), re.MULTILINE)
+            return match[1] if match else ""
     return ""
 
 
-def _script_in(directory: Path, words: Sequence[str]) -> Path | None:
+def _find_script(directory: Path, command_args: Sequence[str]) -> Path | None:
     """Return a command's script if it has a header: the program itself, or else the first Python file."""
-    for position, word in enumerate(words):
-        is_relative_program = position == 0 and "/" in word and not Path(word).is_absolute()
-        is_script = word.endswith(".py") or is_relative_program
-        if is_script and (directory / word).is_file():
-            return directory / word if _header_of(directory / word) else None
+    for position, arg in enumerate(command_args):
+        is_relative_program = position == 0 and "/" in arg and not Path(arg).is_absolute()
+        is_script = arg.endswith(".py") or is_relative_program
+        if is_script and (directory / arg).is_file():
+            return directory / arg if _read_script_header(directory / arg) else None
     return None
 
 
-def _header_of(script: Path) -> str:
+def _read_script_header(script: Path) -> str:
     """Return the comment lines in a script's `# /// script` block (PEP 723), or ""."""
     with script.open(encoding="utf-8-sig", errors="replace") as file:
-        found = _SCRIPT_HEADER.search(file.read(SCRIPT_BYTES_MAX))
-    return found[1] if found else ""
+        match = _SCRIPT_HEADER.search(file.read(SCRIPT_BYTES_MAX))
+    return match[1] if match else ""

@@ -39,7 +39,7 @@ class EggSources:
         built_ns = {
             directory: egg_info.stat().st_mtime_ns
             for directory in self._directories
-            if (egg_info := builds_in(directory).get(name)) is not None
+            if (egg_info := find_egg_infos(directory).get(name)) is not None
         }
         # Either sign may be missing: the user may have deleted the build's .egg-info, or edited the source since.
         identical = [directory for directory in self._directories if _has_modules_of(egg, directory)]
@@ -51,13 +51,13 @@ class EggSources:
         return [directory for directory in searched if os.path.isfile(directory / "setup.py")]
 
 
-def builds_in(directory: Path) -> dict[str, Path]:
+def find_egg_infos(directory: Path) -> dict[str, Path]:
     """Return the .egg-info directories that setuptools builds left in this directory, by canonical package name.
 
     A build leaves NAME.egg-info next to the code, which may be in a subdirectory such as src/.
     """
-    below = [path for path in _subdirectories(directory) if not os.path.exists(path / "setup.py")]
-    candidates = [*below, *(inner for path in below for inner in _subdirectories(path))]
+    children = [path for path in _subdirectories(directory) if not os.path.exists(path / "setup.py")]
+    candidates = [*children, *(inner for path in children for inner in _subdirectories(path))]
     return {canonicalize_name(path.stem): path for path in candidates if path.suffix == ".egg-info"}
 
 
@@ -91,24 +91,24 @@ def _installed_modules(egg: Path) -> Iterator[tuple[str, bytes]]:
 
 def _read(egg: Path, name: str) -> bytes:
     """Read an installed file, or return b"" if it is missing. Files are inside an .egg, but next to an .egg-info."""
-    top = egg if egg.suffix == ".egg" else egg.parent
+    base = egg if egg.suffix == ".egg" else egg.parent
     with contextlib.suppress(OSError, KeyError, zipfile.BadZipFile):
-        if top.is_dir():
-            return (top / name).read_bytes()
-        with zipfile.ZipFile(top) as archive:
+        if base.is_dir():
+            return (base / name).read_bytes()
+        with zipfile.ZipFile(base) as archive:
             return archive.read(name)
     return b""
 
 
 def _breadth_first(root: Path) -> Iterator[Path]:
     """Yield a project's directories breadth-first, skipping environments."""
-    waiting = deque([root])
-    while waiting:
-        directory = waiting.popleft()
-        is_environment = any(os.path.exists(directory / mark) for mark in ("pyvenv.cfg", "conda-meta"))
+    pending = deque([root])
+    while pending:
+        directory = pending.popleft()
+        is_environment = any(os.path.exists(directory / marker) for marker in ("pyvenv.cfg", "conda-meta"))
         if directory == root or not is_environment:
             yield directory
-            waiting.extend(_subdirectories(directory))
+            pending.extend(_subdirectories(directory))
 
 
 def _subdirectories(directory: Path) -> list[Path]:

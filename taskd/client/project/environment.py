@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from taskd.client.project import indexes, not_carried, uv_commands
+from taskd.client.project import differences, indexes, uv_commands
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.local_environment import LocalEnvironment, activated_path, find_environment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
 from taskd.client.project.notes import ProjectNote
 from taskd.client.project.package_list import pytorch_indexes
-from taskd.client.project.pythons import wanted_python
+from taskd.client.project.pythons import preferred_python
 from taskd.client.project.requirements import Pin, options_in, with_hashes_of
-from taskd.client.project.resolution import Resolution, resolution_of, versions_in_other_lists
+from taskd.client.project.resolution import Resolution, resolve_project, versions_in_other_lists
 from taskd.errors import InvalidRequest
 from taskd.files import environment_archive
 
@@ -36,7 +36,7 @@ class ProjectEnvironment(NamedTuple):
     contents: dict[str, bytes | Path]  # the files of its archive: see environment_archive.py
     packages: int
     pythons: Sequence[str]
-    processors: Sequence[str]
+    architectures: Sequence[str]
     glibc: str
     may_download_python: bool
     local_packages: list[dict[str, Any]]  # in API format
@@ -50,7 +50,7 @@ class ProjectEnvironment(NamedTuple):
             "environment": archive,
             "packages": self.packages,
             "pythons": self.pythons,
-            "processors": self.processors,
+            "processors": self.architectures,
             "glibc": self.glibc,
             "may_download_python": self.may_download_python,
             "local_packages": self.local_packages,
@@ -59,7 +59,7 @@ class ProjectEnvironment(NamedTuple):
         }
 
 
-def environment_of(
+def describe_environment(
     project: Project,
     wheelhouse: str,
     workers: WorkerSystems,
@@ -85,31 +85,31 @@ def environment_of(
     if choice.activated and not os.path.isdir(choice.activated):
         raise InvalidRequest(f"its environment {choice.activated} is gone")
     activated = activated_path() if choice.activated is None else choice.activated
-    local = find_environment(project, activated, workers.processors)
+    local = find_environment(project, activated, workers.architectures)
     # A conda environment may have no Python at all, or Python 2, for which uv installs nothing.
-    needs_uv = bool(local.python) or (project.manifest is not None and not local.brings_python)
+    needs_uv = bool(local.python) or (project.manifest is not None and not local.includes_python)
     if project.manifest is None and local.path is not None:
         project = project._replace(manifest=Path(project.root, REQUIREMENTS))
-    notes = not_carried.notes_on(project, local, variables, uses_index=needs_uv and not wheelhouse)
+    notes = differences.initial_notes(project, local, variables, uses_index=needs_uv and not wheelhouse)
     if project.manifest is None:
         return None, notes
 
-    _refuse_other_targets(project)
+    _reject_other_targets(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
     try:
-        resolution = resolution_of(project, wheelhouse, workers, local, choice.python) if needs_uv else Resolution()
+        resolution = resolve_project(project, wheelhouse, workers, local, choice.python) if needs_uv else Resolution()
     except uv_commands.UvFailed as error:
         # An unresolvable list is as good as none, so use all packages of an environment outside the project.
-        whole = find_environment(project, activated, workers.processors, is_list_usable=False)
-        if whole.gives_packages == local.gives_packages:
+        full_environment = find_environment(project, activated, workers.architectures, is_list_usable=False)
+        if full_environment.provides_packages == local.provides_packages:
             raise with_notes(error, notes) from None
-        local = whole
-        resolution = resolution_of(project, wheelhouse, workers, local, choice.python)
+        local = full_environment
+        resolution = resolve_project(project, wheelhouse, workers, local, choice.python)
 
     python = next(iter(resolution.pythons), "")
     all_pins = resolution.pins(project)
     pins = [pin for pin in all_pins if not pin.is_directory]
-    if project.manifest.name == REQUIREMENTS and not resolution.why_not_declared:
+    if project.manifest.name == REQUIREMENTS and not resolution.resolution_error:
         pins = with_hashes_of(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
     directories = local_directories(project, all_pins, python, local) if needs_uv else []
@@ -117,25 +117,27 @@ def environment_of(
         _require_build_tools(project, directories, resolution, python, wheelhouse)
 
     sources = _package_sources(project, local, resolution)
-    contents = _contents(project, options, pins, [] if wheelhouse else _own_indexes(project, directories, pins))
-    contents |= _from_environment(project, local, resolution)
+    contents = _archive_contents(
+        project, options, pins, [] if wheelhouse else _project_indexes(project, directories, pins)
+    )
+    contents |= _local_environment_contents(project, local, resolution)
     if not wheelhouse and (urls := indexes.searched_urls(project, [directory.path for directory in directories])):
         contents[environment_archive.INDEXES] = "".join(f"{url}\n" for url in urls).encode()
     environment = ProjectEnvironment(
         listed_in=" and ".join(sources),
-        contents={f"{environment_archive.TOP}/{name}": content for name, content in contents.items()},
+        contents={f"{environment_archive.ROOT_DIRECTORY}/{name}": content for name, content in contents.items()},
         packages=len(needed) + len(directories) + (len(local.conda.records) if local.conda else 0),
         pythons=resolution.pythons,
-        processors=resolution.processors or [platform.machine()],
+        architectures=resolution.architectures or [platform.machine()],
         glibc=local.conda.glibc if local.conda else "",
         may_download_python=resolution.may_download_python,
         local_packages=[_local_package(project, directory, local) for directory in directories],
-        list_directory=_in_project(Path(project.root), Path(project.sent_root)),
+        list_directory=_relative_to_root(Path(project.root), Path(project.sent_root)),
         choice=EnvironmentChoice(python, str(local.path or "")),
     )
 
     downloads = [pin.line for pin in needed if pin.path is None]
-    notes += not_carried.missing_variables("\n".join([*options, *downloads]), variables)
+    notes += differences.missing_variable_notes("\n".join([*options, *downloads]), variables)
     notes += _notes_on_differences(project, local, resolution, needed, directories)
     if not sends_git and any(directory.needs_repository for directory in directories):
         notes.append(_note_on_missing_git(project))
@@ -148,7 +150,7 @@ def _require_build_tools(
     """Raise InvalidRequest unless the wheelhouse has the tools that build the packages in these directories."""
     build_tools = [line for directory in directories for line in directory.build_requirements]
     if build_tools:
-        target = uv_commands.Target(python, resolution.processors[0], wheelhouse)
+        target = uv_commands.Target(python, resolution.architectures[0], wheelhouse)
         uv_commands.require_build_tools(project, build_tools, target)
 
 
@@ -161,12 +163,14 @@ def _notes_on_differences(
 ) -> list[ProjectNote]:
     """Return notes on how the task's Python and `needed` packages differ from those installed or locked locally."""
     notes: list[ProjectNote] = []
-    notes += not_carried.other_python(wanted_python(project, local), resolution, local)
-    notes += not_carried.other_packages(needed, [it.name for it in directories], local, resolution.why_not_declared)
-    notes += not_carried.doubtful_origins(needed, project, local)
+    notes += differences.python_version_notes(preferred_python(project, local), resolution, local)
+    notes += differences.package_difference_notes(
+        needed, [it.name for it in directories], local, resolution.resolution_error
+    )
+    notes += differences.uncertain_origin_notes(needed, project, local)
     if project.lock is None:
         resolved = [pin for pin in needed if pin.name not in local.packages]
-        notes += not_carried.other_versions_than_locked(resolved, versions_in_other_lists(project))
+        notes += differences.lock_difference_notes(resolved, versions_in_other_lists(project))
     return notes
 
 
@@ -180,7 +184,7 @@ def _package_sources(project: Project, local: LocalEnvironment, resolution: Reso
     """Return where the package list comes from: the name of the project's file, the user's environment, or both."""
     assert project.manifest is not None
     sources = []
-    if project.manifest.exists() and not resolution.why_not_declared:
+    if project.manifest.exists() and not resolution.resolution_error:
         sources.append((project.lock or project.manifest).name)
     is_environment_used = resolution.has_unlisted or local.conda is not None or not sources
     if local.path and is_environment_used:
@@ -195,11 +199,11 @@ def with_notes(error: InvalidRequest, notes: list[ProjectNote]) -> InvalidReques
 
 def check_settings(project: Project) -> None:
     """Raise InvalidRequest if workers cannot follow uv's settings for a project that has a manifest."""
-    _refuse_other_targets(project)
-    indexes.own_indexes(project, directories=())  # Raises for an index that is a local directory.
+    _reject_other_targets(project)
+    indexes.project_indexes(project, directories=())  # Raises for an index that is a local directory.
 
 
-def _refuse_other_targets(project: Project) -> None:
+def _reject_other_targets(project: Project) -> None:
     """Raise InvalidRequest if the project's settings make `uv pip` install elsewhere, or for another system.
 
     The user may not notice such settings, because `uv run` ignores them. But workers run `uv pip`.
@@ -221,21 +225,21 @@ def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
     if has_wheelhouse:
         return []
     # Raises for an index that is a local directory, with a clearer message than uv's.
-    indexes.own_indexes(project, directories=())
+    indexes.project_indexes(project, directories=())
     if project.manifest.name != REQUIREMENTS:
         return []
     builds = [f"{option} {value}" for option, value in options_in(project.manifest) if option in _BUILD_OPTIONS]
     return [*indexes.index_lines(project), *builds]
 
 
-def _own_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
+def _project_indexes(project: Project, directories: list[LocalDirectory], pins: list[Pin]) -> list[indexes.Index]:
     """Return the indexes in the project's uv settings, plus the PyTorch indexes that any of the pins come from."""
-    of_pytorch = ({"url": url} for url in pytorch_indexes(pins))
-    return [*indexes.own_indexes(project, [directory.path for directory in directories]), *of_pytorch]
+    pytorch_entries = ({"url": url} for url in pytorch_indexes(pins))
+    return [*indexes.project_indexes(project, [directory.path for directory in directories]), *pytorch_entries]
 
 
-def _contents(
-    project: Project, options: list[str], pins: list[Pin], own_indexes: list[indexes.Index]
+def _archive_contents(
+    project: Project, options: list[str], pins: list[Pin], project_indexes: list[indexes.Index]
 ) -> dict[str, bytes | Path]:
     """Return the files that tell a worker which packages to install, by name in the environment's archive.
 
@@ -254,22 +258,24 @@ def _contents(
             name = f"files/{len(contents)}/{pin.path.name}"
             contents[name] = pin.path
             marker = f" ; {pin.marker}" if pin.marker else ""
-            lines.append(f"file://${{{environment_archive.TOP_VARIABLE}}}/{quote(name)}{marker}{pin.hash_options}")
+            lines.append(f"file://${{{environment_archive.ROOT_VARIABLE}}}/{quote(name)}{marker}{pin.hash_options}")
     contents[environment_archive.PACKAGES] = "".join(f"{line}\n" for line in lines).encode()
     if options and indexes.has_extra_index(project):
         contents[environment_archive.EQUAL_INDEXES] = b""
-    if index_pins := indexes.index_pins(pins, own_indexes):
+    if index_pins := indexes.index_pins(pins, project_indexes):
         contents[environment_archive.INDEX_PINS] = index_pins.encode()
     return contents
 
 
-def _from_environment(project: Project, local: LocalEnvironment, resolution: Resolution) -> dict[str, bytes | Path]:
+def _local_environment_contents(
+    project: Project, local: LocalEnvironment, resolution: Resolution
+) -> dict[str, bytes | Path]:
     """Return the archive's optional files that describe the user's environment."""
     contents = local.conda.contents() if local.conda else {}
     if resolution.modules:
         contents[environment_archive.MODULES] = json.dumps(resolution.modules).encode()
-    not_isolated = filter(local.has_built_without_isolation, local.directories)
-    if paths := [_in_project(path, Path(project.sent_root)) for path in not_isolated]:
+    not_isolated = filter(local.was_built_without_isolation, local.directories)
+    if paths := [_relative_to_root(path, Path(project.sent_root)) for path in not_isolated]:
         contents[environment_archive.NOT_ISOLATED] = json.dumps(paths).encode()
     return contents
 
@@ -277,14 +283,14 @@ def _from_environment(project: Project, local: LocalEnvironment, resolution: Res
 def _local_package(project: Project, directory: LocalDirectory, local: LocalEnvironment) -> dict[str, Any]:
     """Return one item of the `local_packages` API field: a package that workers build from a project directory."""
     return {
-        "path": _in_project(directory.path, Path(project.sent_root)),
+        "path": _relative_to_root(directory.path, Path(project.sent_root)),
         "is_editable": directory.is_editable,
         "name": directory.name,
         "version": directory.version_from_git(project, local),
     }
 
 
-def _in_project(path: Path, root: Path) -> str:
+def _relative_to_root(path: Path, root: Path) -> str:
     """Return the path relative to the root, with forward slashes. Raises InvalidRequest if it is outside."""
     for candidate, base in ((Path(os.path.normpath(path)), root), (path.resolve(), root.resolve())):
         if candidate.is_relative_to(base):

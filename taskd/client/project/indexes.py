@@ -12,7 +12,7 @@ from typing import Any
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
 from taskd.client.project.requirements import Pin, options_in
 from taskd.errors import InvalidRequest
-from taskd.util.formats.urls import without_login, without_password
+from taskd.util.formats.urls import redact_password, strip_url_credentials
 
 INDEX_OPTIONS = ("--index-url", "--extra-index-url", "--find-links")  # of a requirements.txt
 Index = dict[str, Any]  # a table of `[[tool.uv.index]]`
@@ -48,7 +48,7 @@ def _options(project: Project) -> Iterable[tuple[str, str]]:
     return options_in(project.manifest) if project.manifest.name == REQUIREMENTS else ()
 
 
-def own_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
+def project_indexes(project: Project, directories: Iterable[Path]) -> list[Index]:
     """Return the indexes in the uv settings of the project and of its packages in these directories.
 
     Raises InvalidRequest if one is a local directory.
@@ -65,12 +65,12 @@ def searched_urls(project: Project, directories: Iterable[Path]) -> list[str]:
     Raises InvalidRequest if one is a local directory.
     """
     urls = [value for option, value in _options(project) if option in INDEX_OPTIONS]
-    urls += [index["url"] for index in own_indexes(project, directories) if not index.get("explicit")]
+    urls += [index["url"] for index in project_indexes(project, directories) if not index.get("explicit")]
     for name in (PYPROJECT, UV_SETTINGS):
         settings = uv_settings(project.settings_directory / name)
         for table in (settings, settings.get("pip", {})):  # Workers run `uv pip`.
             urls += [*table.get("extra-index-url", ()), *table.get("find-links", ())]
-    return list(dict.fromkeys(without_login(str(url)) for url in urls))
+    return list(dict.fromkeys(strip_url_credentials(str(url)) for url in urls))
 
 
 def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
@@ -85,12 +85,12 @@ def _indexes_in(settings: Mapping[str, Any]) -> Iterator[Index]:
 def _require_remote(location: str) -> str:
     """Return the location of an index unchanged. Raises InvalidRequest if it is a path, which workers cannot reach."""
     if not location.startswith(("http://", "https://", "${")):
-        text = f"the project takes packages from {without_password(location)}, which the workers do not have"
-        raise InvalidRequest(f"{text}: put all its wheels into the directory wheelhouse/ of the project")
+        problem = f"the project takes packages from {redact_password(location)}, which the workers do not have"
+        raise InvalidRequest(f"{problem}: put all its wheels into the directory wheelhouse/ of the project")
     return location
 
 
-def plain_url(url: str) -> str:
+def normalize_url(url: str) -> str:
     """Strip the credentials and trailing slash from an index URL, so that it can be compared and shown."""
     return re.sub(r"(?<=://)[^/]*@", "", url).rstrip("/")
 
@@ -101,19 +101,19 @@ def index_pins(pins: Iterable[Pin], indexes: Sequence[Index]) -> str:
     Without it, a worker would not use an index that is `explicit`, or only listed in a script's header. Returns "" if
     no package comes from these indexes.
     """
-    by_url = {plain_url(index["url"]): index for index in reversed(indexes)}
+    by_url = {normalize_url(index["url"]): index for index in reversed(indexes)}
     used: dict[str, Index] = {}
     sources: dict[str, list[dict[str, str]]] = {}
     requirements = []
     for pin in pins:
-        if url := next((url for url in map(plain_url, pin.indexes) if url in by_url), ""):
+        if url := next((url for url in map(normalize_url, pin.indexes) if url in by_url), ""):
             name = _unused_name(by_url[url], used.values())
             index = used.setdefault(url, {**by_url[url], "name": name, "explicit": True, "default": False})
             sources.setdefault(pin.name, []).append({"index": index["name"], "marker": pin.marker})
             requirements.append(pin.line.partition(" --hash=")[0])
     project = {"name": "taskd-index-pins", "version": "0", "dependencies": requirements}
     settings = {"index": list(used.values()), "sources": sources}
-    return f"project = {_toml(project)}\ntool.uv = {_toml(settings)}\n" if used else ""
+    return f"project = {_to_toml(project)}\ntool.uv = {_to_toml(settings)}\n" if used else ""
 
 
 def _unused_name(index: Index, others: Iterable[Index]) -> str:
@@ -122,11 +122,11 @@ def _unused_name(index: Index, others: Iterable[Index]) -> str:
     return str(index["name"]) if index.get("name") not in (None, *taken) else f"taskd-index-{len(taken)}"
 
 
-def _toml(value: object) -> str:
+def _to_toml(value: object) -> str:
     """Serialize a value as one line of TOML. Empty strings in tables are omitted."""
     if isinstance(value, dict):
-        pairs = (f"{json.dumps(key)} = {_toml(item)}" for key, item in value.items() if item != "")
+        pairs = (f"{json.dumps(key)} = {_to_toml(item)}" for key, item in value.items() if item != "")
         return f"{{{', '.join(pairs)}}}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_toml, value))}]"
+        return f"[{', '.join(map(_to_toml, value))}]"
     return json.dumps(value, ensure_ascii=False, default=str)

@@ -18,16 +18,16 @@ from packaging.version import InvalidVersion, Version
 
 from taskd.client.project import eggs
 from taskd.client.project.conda import CondaEnvironment, environment_file, is_base
-from taskd.client.project.discovery import ENVIRONMENTS, Project, why_unreadable
-from taskd.client.project.indexes import plain_url
+from taskd.client.project.discovery import ENVIRONMENTS, Project, unresolvable_reason
+from taskd.client.project.indexes import normalize_url
 from taskd.client.project.requirements import Pin, path_of_url
 from taskd.errors import InvalidRequest
-from taskd.util.system.uv_program import refuse_foreign_files
+from taskd.util.system.uv_program import reject_untrusted_files
 
-IN_EACH_ENVIRONMENT = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
+BASE_PACKAGES = frozenset({"pip", "setuptools", "wheel", "pkg-resources"})
 MODULES_COMPARED = 5
-GIT_S_MAX = 60.0
-OWN_DISTRIBUTION = "taskd-cluster"  # No index has it, so a package of this name on an index is someone else's code.
+GIT_TIMEOUT_S = 60.0
+TASKD_DISTRIBUTION = "taskd-cluster"  # No index has it, so a package of this name on an index is someone else's code.
 _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS = Version("64")  # uv needs them for an editable installation (PEP 660).
 
 
@@ -53,21 +53,21 @@ class InstalledPackage(NamedTuple):
         return self.info is not None and (self.info / "RECORD").is_file()
 
     @property
-    def exact(self) -> str:
+    def exact_requirement(self) -> str:
         """The requirement that installs exactly this package; empty if a worker could not get it.
 
         That is the case for a local directory, a deleted file, a URL with a query, and taskd itself. The requirement
         uses `===`, because `==2.0` would also match `2.0+cpu`.
         """
-        is_only_here = self.url.startswith("file:") and not path_of_url(self.url).is_file()
-        if is_only_here or "?" in self.url or self.name == OWN_DISTRIBUTION:
+        is_local_only = self.url.startswith("file:") and not path_of_url(self.url).is_file()
+        if is_local_only or "?" in self.url or self.name == TASKD_DISTRIBUTION:
             return ""
         return f"{self.name} @ {self.url}" if self.url else f"{self.name}==={self.version}"
 
     def is_pinned_by(self, pin: Pin) -> bool:
         """Whether `pin`, which has this package's name, would install the same version from the same kind of source."""
         if pin.version:
-            return pin.version == self.version and not (self.url and self.exact)
+            return pin.version == self.version and not (self.url and self.exact_requirement)
         if self.archive_hash and pin.hash_options and self.archive_hash not in pin.hash_options:
             return False
         return pin.commit == self.commit and bool(self.url)
@@ -88,19 +88,20 @@ class LocalEnvironment(NamedTuple):
 
     path: Path | None = None
     python: str = ""  # its minor version
-    gives_packages: bool = False  # If false, it only supplies the versions of the packages that the project declares.
+    # If false, it only supplies the versions of the packages that the project declares.
+    provides_packages: bool = False
     directories: dict[Path, InstalledPackage] = {}  # noqa: RUF012 # packages installed from project directories
     packages: dict[str, InstalledPackage] = {}  # noqa: RUF012 # other packages installed by pip or uv, by name
     from_conda: dict[str, str] = {}  # noqa: RUF012 # versions of the Python packages installed by conda
     conda: CondaEnvironment | None = None
 
     @property
-    def brings_python(self) -> bool:
+    def includes_python(self) -> bool:
         """Whether the environment includes Python, so that workers do not need their own."""
         return self.conda is not None and self.conda.has_python
 
     @property
-    def sees_system(self) -> bool:
+    def uses_system_packages(self) -> bool:
         """Whether this is a virtual environment with access to the system site-packages."""
         if self.path is None or self.conda is not None:
             return False
@@ -108,17 +109,17 @@ class LocalEnvironment(NamedTuple):
         return re.search(r"system-site-packages *= *true", settings) is not None
 
     @property
-    def own_names(self) -> set[str]:
+    def project_package_names(self) -> set[str]:
         """The names of the packages that were built from the project."""
         return {package.name for package in self.directories.values()}
 
-    def has_built_without_isolation(self, directory: Path) -> bool:
+    def was_built_without_isolation(self, directory: Path) -> bool:
         """Whether the package in `directory` was built without build isolation, and a worker can do the same.
 
         An egg or an .egg-link shows that its setup.py ran with the packages of this environment.
         """
         package = self.directories.get(directory)
-        if package is None or package.info is None or not self.gives_packages:
+        if package is None or package.info is None or not self.provides_packages:
             return False
         if package.info.suffix == ".egg-link":
             setuptools = self.packages.get("setuptools")
@@ -133,7 +134,7 @@ def activated_path() -> str:
 
 
 def find_environment(
-    project: Project, activated: str, processors: Collection[str], *, is_list_usable: bool = True
+    project: Project, activated: str, architectures: Collection[str], *, is_list_usable: bool = True
 ) -> LocalEnvironment:
     """Read the environment in the project's root, or else the activated one. Raises InvalidRequest and OSError.
 
@@ -143,30 +144,32 @@ def find_environment(
     if project.is_script:
         return LocalEnvironment()
     root = Path(project.root)
-    fits_processors = not processors or platform.machine() in processors
-    fits_workers = sys.platform == "linux" and fits_processors
+    matches_architecture = not architectures or platform.machine() in architectures
+    matches_workers = sys.platform == "linux" and matches_architecture
     candidates = [root / name for name in (*ENVIRONMENTS, activated) if name]
     for path in candidates:
         is_environment = (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists()
         # The user did not choose it, and its Python will be run locally.
         if is_environment and path != Path(activated):
-            refuse_foreign_files(root, root.stat().st_uid, [path])
+            reject_untrusted_files(root, root.stat().st_uid, [path])
         if (path / "pyvenv.cfg").is_file():
             has_usable_list = _has_readable_list(project) and is_list_usable
             is_for_this_project = path.is_relative_to(project.sent_root) or not has_usable_list
-            return _read_environment(project, path, conda=None, gives_packages=fits_workers and is_for_this_project)
+            return _read_environment(
+                project, path, conda=None, provides_packages=matches_workers and is_for_this_project
+            )
         if (path / "conda-meta").is_dir():
             if is_base(path) and (project.manifest is not None or environment_file(root)):
                 break
             conda = CondaEnvironment(path)
-            _require_usable_on_workers(conda, path, fits_workers=fits_workers)
-            return _read_environment(project, path, conda, gives_packages=True)
+            _require_usable_on_workers(conda, path, matches_workers=matches_workers)
+            return _read_environment(project, path, conda, provides_packages=True)
     return LocalEnvironment()
 
 
-def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, fits_workers: bool) -> None:
+def _require_usable_on_workers(conda: CondaEnvironment, path: Path, *, matches_workers: bool) -> None:
     """Raise InvalidRequest unless this machine `matches_workers`, and the environment was made for this machine."""
-    if not fits_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
+    if not matches_workers or conda.platform not in ("", f"linux-{platform.machine().removeprefix('x86_')}"):
         raise InvalidRequest(
             f"the conda environment {path} is for {conda.platform or sys.platform}, and cannot run on the "
             "workers: submit from one of them, or run `conda deactivate` and list the packages in "
@@ -178,24 +181,24 @@ def _has_readable_list(project: Project) -> bool:
     """Whether the project lists its packages in a file that uv can read."""
     if project.lock is not None:
         return True
-    return project.manifest is not None and not why_unreadable(project)
+    return project.manifest is not None and not unresolvable_reason(project)
 
 
 def _read_environment(
-    project: Project, path: Path, conda: CondaEnvironment | None, *, gives_packages: bool
+    project: Project, path: Path, conda: CondaEnvironment | None, *, provides_packages: bool
 ) -> LocalEnvironment:
     """List the packages of the environment at `path`, grouped by origin: conda, the project, or anywhere else."""
     python = _python_of(path)
-    root = Path(project.sent_root if gives_packages or path.is_relative_to(project.root) else project.root)
+    root = Path(project.sent_root if provides_packages or path.is_relative_to(project.root) else project.root)
     environment = LocalEnvironment(
-        path, python, gives_packages, directories={}, packages={}, from_conda={}, conda=conda
+        path, python, provides_packages, directories={}, packages={}, from_conda={}, conda=conda
     )
     egg_sources = eggs.EggSources(root)
     newest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
         # An interrupted upgrade leaves the metadata of two versions, and so does `python setup.py install`.
         for package, info in sorted(_packages_in(site), key=lambda it: (it[0].name, _installed_ns(it[1]))):
-            if conda is not None and conda.has_installed(info):
+            if conda is not None and conda.owns_package(info):
                 environment.from_conda[package.name] = package.version
             else:
                 newest[package.name] = package._replace(info=info)
@@ -207,7 +210,7 @@ def _read_environment(
         else:
             source = _directory_in_project(package.url, root, path)
         if source is None:
-            environment.packages[name] = _with_origin_of_clone(package, path)
+            environment.packages[name] = _with_clone_origin(package, path)
         elif source in environment.directories:  # A worker builds only one package from a directory.
             environment.packages[name] = package._replace(url=source.as_uri())
         else:
@@ -215,7 +218,7 @@ def _read_environment(
     return environment
 
 
-def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> InstalledPackage:
+def _with_clone_origin(package: InstalledPackage, environment: Path) -> InstalledPackage:
     """Give a package from `pip install -e git+URL` the URL and the commit of its repository, for workers to use.
 
     pip records only the path of its clone in the environment. A package whose clone was edited is returned unchanged,
@@ -229,14 +232,14 @@ def _with_origin_of_clone(package: InstalledPackage, environment: Path) -> Insta
         command = ["git", *arguments]
         variables = {**os.environ, "GIT_CEILING_DIRECTORIES": str(environment.resolve())}
         return subprocess.check_output(
-            command, cwd=clone, env=variables, stderr=subprocess.DEVNULL, text=True, timeout=GIT_S_MAX
+            command, cwd=clone, env=variables, stderr=subprocess.DEVNULL, text=True, timeout=GIT_TIMEOUT_S
         ).strip()
 
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         remote = git("remote", "get-url", "origin")
         if "://" in remote and not git("status", "--porcelain", "--untracked-files=no"):
             commit = git("rev-parse", "HEAD")
-            url = f"git+{plain_url(remote) if remote.startswith('http') else remote}@{commit}"
+            url = f"git+{normalize_url(remote) if remote.startswith('http') else remote}@{commit}"
             if subdirectory := git("rev-parse", "--show-prefix"):
                 url += f"#subdirectory={subdirectory.rstrip('/')}"
             return package._replace(url=url, commit=commit, is_editable=False)
@@ -248,8 +251,8 @@ def _directory_in_project(url: str, root: Path, environment: Path) -> Path | Non
     if not url.startswith("file:"):
         return None
     source = path_of_url(url).resolve()
-    is_clone_of_pip = source.is_relative_to(environment.resolve())
-    if source.is_dir() and source.is_relative_to(root.resolve()) and not is_clone_of_pip:
+    is_pip_clone = source.is_relative_to(environment.resolve())
+    if source.is_dir() and source.is_relative_to(root.resolve()) and not is_pip_clone:
         return root / source.relative_to(root.resolve())
     return None
 
@@ -273,17 +276,17 @@ def _python_of(environment: Path) -> str:
         text = settings.read_text("utf-8", "replace")
     else:
         text = "\n".join(path.name for path in environment.glob("conda-meta/python-3*"))
-    found = re.search(r"^(?:version\w* *= *|python-)(3\.[0-9]+)", text, re.MULTILINE)
-    return found[1] if found else ""
+    match = re.search(r"^(?:version\w* *= *|python-)(3\.[0-9]+)", text, re.MULTILINE)
+    return match[1] if match else ""
 
 
 def _packages_in(site_packages: Path) -> Iterator[tuple[InstalledPackage, Path]]:
     """Yield each package with the path of its metadata."""
     # NAME-VERSION.dist-info, NAME-VERSION-py3.11.egg-info, or NAME-VERSION-py3.11.egg
     for path in (*site_packages.glob("*-*.*-info"), *site_packages.glob("*-*.egg")):
-        if found := re.fullmatch(r"([A-Za-z0-9][\w.-]*?)-([0-9][^-]*)(?:-py.+)?", path.stem):
+        if match := re.fullmatch(r"([A-Za-z0-9][\w.-]*?)-([0-9][^-]*)(?:-py.+)?", path.stem):
             with contextlib.suppress(InvalidVersion):
-                yield _with_origin(InstalledPackage(canonicalize_name(found[1]), str(Version(found[2]))), path), path
+                yield _with_origin(InstalledPackage(canonicalize_name(match[1]), str(Version(match[2]))), path), path
     for path in site_packages.glob("*.egg-link"):  # Older versions of pip write this for a setup.py.
         directory = Path(*path.read_text("utf-8", "replace").splitlines()).absolute()
         yield InstalledPackage(canonicalize_name(path.stem), "", directory.as_uri(), is_editable=True), path
@@ -311,7 +314,7 @@ def _with_origin(package: InstalledPackage, info: Path) -> InstalledPackage:
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         origin = json.loads((info / "direct_url.json").read_bytes())
         url = re.sub(r"(?<=\?).*", "", origin["url"])  # A query may be a token.
-        url = plain_url(url) if url.startswith("http") else url
+        url = normalize_url(url) if url.startswith("http") else url
         if commit := str(origin.get("vcs_info", {}).get("commit_id", "")):
             url = f"{origin['vcs_info'].get('vcs', 'git')}+{url}@{commit}"
         if subdirectory := origin.get("subdirectory"):

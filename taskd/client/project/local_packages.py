@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from taskd.client.project import uv_commands
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, Project, declared_name, read_metadata
-from taskd.client.project.local_environment import GIT_S_MAX, LocalEnvironment
+from taskd.client.project.local_environment import GIT_TIMEOUT_S, LocalEnvironment
 from taskd.client.project.requirements import Pin, named_paths
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 
 # Build plugins that get the version from git. Workers pass it to the first kind: see VERSION_VARIABLES there.
-_TAKES_VERSION = re.compile(
+_VERSION_FROM_GIT = re.compile(
     r"""setuptools[-_]scm|use_scm_version|flit[-_]scm|hatch[-_]vcs|dynamic[-_]versioning|\bpbr\b|source *= *["']scm"""
 )
 _NEEDS_REPOSITORY = re.compile(r"versioneer|versioningit|git[-_]versioning")
@@ -29,7 +29,7 @@ _DIRECTORY_IN_LOCK = re.compile(
     r'^name = "(.+)"\n(?:version = .+\n)?source = \{ (?:directory|editable) = "(.+)" \}', re.MULTILINE
 )
 
-_VERSIONS = Records("git-versions")  # by directory and repository state
+_VERSIONS = RecordCache("git-versions")  # by directory and repository state
 
 
 class LocalDirectory(NamedTuple):
@@ -60,14 +60,14 @@ class LocalDirectory(NamedTuple):
         """
         has_fixed_version = "version" in read_metadata(self.path / PYPROJECT).get("project", {})
         text = self._build_files_text()
-        if (has_fixed_version and "poetry" not in text) or not _TAKES_VERSION.search(text):
+        if (has_fixed_version and "poetry" not in text) or not _VERSION_FROM_GIT.search(text):
             return ""
         if (installed := local.directories.get(self.path)) and installed.version:
             return installed.version
         key = hashlib.sha256(ascii((self.path, text, _git_state(self.path))).encode()).hexdigest()
-        if (version := _VERSIONS.recall(key)) is None:
+        if (version := _VERSIONS.get(key)) is None:
             version = uv_commands.built_version(project, self.path)
-            _VERSIONS.remember({key: version})
+            _VERSIONS.put({key: version})
         return str(version)
 
     def _build_files_text(self) -> str:
@@ -95,7 +95,7 @@ def local_directories(
     names = {path: package.name for path, package in local.directories.items()} | _listed_names(project)
     directories = []
     for path, is_editable in editable_by_path.items():
-        name = declared_name(path / PYPROJECT, reads_poetry=True) or names.get(path, "")
+        name = declared_name(path / PYPROJECT, should_read_poetry=True) or names.get(path, "")
         directories.append(LocalDirectory(path, is_editable, name))
     # Skip a package whose release the user has installed instead, for example to run the examples of its repository.
     released = {pin.name for pin in pins if pin.version and pin.name in local.packages}
@@ -106,8 +106,8 @@ def _listed_names(project: Project) -> dict[Path, str]:
     """Return the package names that the project's list assigns to directories."""
     assert project.manifest is not None
     if project.lock is not None:
-        found = _DIRECTORY_IN_LOCK.findall(project.lock.read_text("utf-8", "replace"))
-        return {project.lock.parent / path: name for name, path in found}
+        matches = _DIRECTORY_IN_LOCK.findall(project.lock.read_text("utf-8", "replace"))
+        return {project.lock.parent / path: name for name, path in matches}
     return named_paths(project.manifest) if project.manifest.name == REQUIREMENTS else {}
 
 
@@ -124,7 +124,7 @@ def _git_state(directory: Path) -> bytes:
     command = ["git", "describe", "--tags", "--long", "--dirty", "--always"]
     try:
         return subprocess.run(
-            command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_S_MAX, check=False
+            command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_TIMEOUT_S, check=False
         ).stdout
     except (OSError, subprocess.TimeoutExpired):
         return b""

@@ -21,11 +21,11 @@ from taskd.files.writing import make_durable, replace_file
 from taskd.util.system import paths
 
 _URL = "https://conda.anaconda.org/conda-forge/{}/micromamba-2.9.0-0.tar.bz2"
-_BY_PROCESSOR = {  # conda's name for the platform, and the SHA-256 of the package
+_BY_ARCHITECTURE = {  # conda's name for the platform, and the SHA-256 of the package
     "x86_64": ("linux-64", "8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"),
     "aarch64": ("linux-aarch64", "e705ffeed90ce0659eb546e4b1e1028c9eaf0bc9cc854867b19ac5ce0ba5852f"),
 }
-SILENCE_S_MAX = 20.0
+TIMEOUT_S = 20.0
 
 
 def find_micromamba() -> Path:
@@ -34,7 +34,7 @@ def find_micromamba() -> Path:
     It comes from conda-forge, and from PATH only if the download fails. A checksum mismatch is an error.
     """
     # The name includes the checksum, so that a new pin also reaches users with an older version in their cache.
-    _, sha256 = _BY_PROCESSOR.get(platform.machine(), ("", "unpinned"))
+    _, sha256 = _BY_ARCHITECTURE.get(platform.machine(), ("", "unpinned"))
     path = Path(paths.cache_directory(), f"micromamba-{platform.machine()}-{sha256[:16]}")
     if not (path.is_file() and path.stat().st_size):
         try:
@@ -48,11 +48,11 @@ def find_micromamba() -> Path:
 
 
 def _download() -> bytes:
-    if platform.machine() not in _BY_PROCESSOR:
+    if platform.machine() not in _BY_ARCHITECTURE:
         raise OSError(f"no download is known for {platform.machine()}")
-    subdir, sha256 = _BY_PROCESSOR[platform.machine()]
+    subdir, sha256 = _BY_ARCHITECTURE[platform.machine()]
     url = _URL.format(subdir)
-    with urllib.request.urlopen(url, timeout=SILENCE_S_MAX) as response:  # noqa: S310  # a fixed URL
+    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:  # noqa: S310  # a fixed URL
         package = response.read()
     if hashlib.sha256(package).hexdigest() != sha256:
         raise InvalidRequest(
@@ -69,7 +69,7 @@ def _read_from_path(download_error: str) -> bytes:
     """Read the micromamba binary in PATH, as a fallback. Raises InvalidRequest unless it is version 2 or later."""
     if program := shutil.which("micromamba"):
         with contextlib.suppress(OSError, subprocess.SubprocessError):
-            if re.match(rb"[2-9]\.", subprocess.check_output([program, "--version"], timeout=SILENCE_S_MAX)):
+            if re.match(rb"[2-9]\.", subprocess.check_output([program, "--version"], timeout=TIMEOUT_S)):
                 return Path(program).read_bytes()
     raise InvalidRequest(
         f"workers build a conda environment with micromamba, which cannot be downloaded ({download_error}): "

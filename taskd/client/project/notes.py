@@ -7,13 +7,13 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 
 # How programs and uv report that a package or a file is missing.
 _SOMETHING_MISSING = re.compile(
     "ImportError|NotFoundError|No module named|No such file|not found|does not exist|cannot be (installed|built)"
 )
-_SHOWN = Records("project-notes")  # by project: the digests of its last submission's notes
+_SHOWN = RecordCache("project-notes")  # by project: the digests of its last submission's notes
 
 
 class ProjectNote(NamedTuple):
@@ -35,12 +35,12 @@ class ProjectNotes(NamedTuple):
         if not self.project:
             return []
         key = _digest(self.project)
-        shown = _SHOWN.recall(key) or []
-        if (present := [_digest(note) for note in self.notes]) != shown:
-            _SHOWN.remember({key: present})
+        shown = _SHOWN.get(key) or []
+        if (current := [_digest(note) for note in self.notes]) != shown:
+            _SHOWN.put({key: current})
         return [note.text for note in self.notes if note.is_repeated or _digest(note) not in shown]
 
-    def explaining(self, last_output: str) -> list[str]:
+    def relevant_to_failure(self, last_output: str) -> list[str]:
         """Return all notes if a failed task's output reports something missing, because they may explain it."""
         return [note.text for note in self.notes] if _SOMETHING_MISSING.search(last_output) else []
 

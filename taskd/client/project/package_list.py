@@ -17,8 +17,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from taskd.client.project import uv_commands
-from taskd.client.project.discovery import Project, read_metadata, uv_settings, why_unreadable
-from taskd.client.project.local_environment import IN_EACH_ENVIRONMENT, InstalledPackage, LocalEnvironment
+from taskd.client.project.discovery import Project, read_metadata, unresolvable_reason, uv_settings
+from taskd.client.project.local_environment import BASE_PACKAGES, InstalledPackage, LocalEnvironment
 from taskd.client.project.requirements import Pin, read_pins
 from taskd.client.project.uv_commands import Target, UvFailed
 from taskd.errors import InvalidRequest
@@ -30,7 +30,7 @@ _PYTORCH_BUILD = re.compile(rf"(?:torch|torchvision|torchaudio)===.+\+{_BUILD}")
 _IN_UV_LOCK = re.compile(r'^name = "(.+)"\nversion = "(.+)"\nsource = \{ registry = "(.+)" \}', re.MULTILINE)
 
 
-class PackageLists:
+class PackageResolver:
     """Computes the package lists of a project that has a manifest. Methods raise InvalidRequest and OSError.
 
     Args:
@@ -40,7 +40,7 @@ class PackageLists:
     def __init__(self, project: Project, local: LocalEnvironment, preferred: Mapping[str, str]) -> None:
         assert project.manifest is not None
         self.has_unlisted = False  # whether some packages are included only because the user's environment has them
-        self.why_not_declared = ""  # set if resolution failed, and the list came from the environment alone
+        self.resolution_error = ""  # set if resolution failed, and the list came from the environment alone
         self._project = project
         self._manifest = project.manifest
         self._local = local
@@ -50,9 +50,11 @@ class PackageLists:
         self._directory_lines = [package.requirement(path) for path, package in local.directories.items()]
         self._exported_pins: list[Pin] | None = None  # for all systems, if uv has a lock
         # The index of the user's torch also has packages that belong to that build, such as triton and xformers.
-        self._pytorch_index = _index_of_build(local.packages["torch"].exact) if "torch" in local.packages else ""
+        self._pytorch_index = (
+            _pytorch_index_for(local.packages["torch"].exact_requirement) if "torch" in local.packages else ""
+        )
 
-    def as_installed(self, target: Target) -> list[Pin]:
+    def resolve_as_installed(self, target: Target) -> list[Pin]:
         """Return the pins for a target: those of the lock file, or else the user's versions plus whatever else is
         needed.
         """
@@ -62,9 +64,9 @@ class PackageLists:
         declared = self._resolve_declared(target)
         installed = self._installed_pins(declared, target)
         additions = self._missing_pins(installed, declared, target)
-        return _merged(installed, additions, self._needed_by_builds(installed, target))
+        return _merge_pins(installed, additions, self._build_specific_dependencies(installed, target))
 
-    def is_same_for(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
+    def are_pins_compatible(self, pins: Sequence[Pin], first: Target, other: Target) -> bool:
         """Whether the pins resolved for `first` also work on `other`, another Python or CPU architecture.
 
         They do if `other` needs no further package or version, and has a wheel for each package.
@@ -87,17 +89,17 @@ class PackageLists:
             return False
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
 
-    def nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
+    def resolve_nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
         """Resolve the packages again for a Python that cannot use `pins`, keeping the user's versions if possible."""
         if self._exported_pins is not None:
             return self._locked_pins(target)
         installed = []
-        if self._local.gives_packages:
+        if self._local.provides_packages:
             installed = [pin for pin in pins if pin.name in self._local.packages]
-        in_any_version = [pin.name if pin.version else pin.requirement for pin in installed]
+        unpinned = [pin.name if pin.version else pin.requirement for pin in installed]
         with contextlib.suppress(UvFailed):  # Old versions have no wheels for a newer Python, and rarely compile.
-            return self._resolve(target._replace(only_wheels=True), more=in_any_version)
-        return self._resolve(target, more=in_any_version)
+            return self._resolve(target._replace(only_wheels=True), extra_requirements=unpinned)
+        return self._resolve(target, extra_requirements=unpinned)
 
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
@@ -109,7 +111,7 @@ class PackageLists:
         for name, package in self._local.packages.items():
             if name in by_name and package.is_pinned_by(by_name[name]):
                 as_declared.append(by_name[name])
-            elif name in by_name or self._local.gives_packages:
+            elif name in by_name or self._local.provides_packages:
                 others.append(package)
         looked_up = self._look_up(others, target)
         self.has_unlisted = any(pin.name not in by_name for pin in looked_up)
@@ -121,18 +123,18 @@ class PackageLists:
         If the user's environment already has all direct requirements, these are only the project's directories.
         Otherwise they are all declared packages, resolved around the installed versions.
         """
-        lacking = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
-        if not lacking and not self.why_not_declared:
+        missing = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
+        if not missing and not self.resolution_error:
             return list(declared)
-        if self._local.gives_packages and not self._local.sees_system:
-            present = {pin.name for pin in installed} | self._local.own_names
+        if self._local.provides_packages and not self._local.uses_system_packages:
+            present = {pin.name for pin in installed} | self._local.project_package_names
             rest = self._resolve_declared(target, excluded=present)
             if all(pin.is_directory for pin in rest):
                 return [*rest, *self._directory_pins()]
         overrides = [pin for pin in installed if pin not in declared]
         return self._resolve_declared(target, overrides) if overrides else list(declared)
 
-    def _needed_by_builds(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
+    def _build_specific_dependencies(self, installed: Sequence[Pin], target: Target) -> list[Pin]:
         """Resolve the dependencies that may be missing because builds of one version need different packages.
 
         This concerns a standard build that replaces the user's special build, and a build from PyTorch's index if the
@@ -140,10 +142,10 @@ class PackageLists:
         """
         from_indexes = [pin for pin in installed if pin.version]
         substitutes = [pin for pin in from_indexes if not self._local.packages[pin.name].is_pinned_by(pin)]
-        of_pytorch = []
-        if not self._local.gives_packages:
-            of_pytorch = [pin for pin in installed if _is_from_pytorch(pin)]
-        requirements = [pin.requirement for pin in (*substitutes, *of_pytorch)]
+        pytorch_pins = []
+        if not self._local.provides_packages:
+            pytorch_pins = [pin for pin in installed if _is_from_pytorch(pin)]
+        requirements = [pin.requirement for pin in (*substitutes, *pytorch_pins)]
         others = [pin.name for pin in installed if pin.requirement not in requirements]
         text = uv_commands.resolve(
             self._project,
@@ -152,8 +154,8 @@ class PackageLists:
             is_declared=False,
             preferred=self._preferred_versions,
             overrides=requirements,
-            excluded=[*self._local.from_conda, *self._local.own_names, *others],
-            extra_indexes=sorted(set(pytorch_indexes(of_pytorch))),
+            excluded=[*self._local.from_conda, *self._local.project_package_names, *others],
+            extra_indexes=sorted(set(pytorch_indexes(pytorch_pins))),
         )
         return self._parse_pins(text)
 
@@ -165,22 +167,26 @@ class PackageLists:
         If that fails and the user's environment can serve as the list, set `resolution_error` instead of raising, and
         return only the project's directories.
         """
-        self.why_not_declared = ""
+        self.resolution_error = ""
         try:
             return self._resolve(target, overrides, excluded=excluded)
         except InvalidRequest as error:
-            if target.wheelhouse or not self._can_environment_give_list():
+            if target.wheelhouse or not self._can_use_environment_as_list():
                 raise
-            self.why_not_declared = error.message
+            self.resolution_error = error.message
             return self._directory_pins()
 
-    def _can_environment_give_list(self) -> bool:
+    def _can_use_environment_as_list(self) -> bool:
         """Whether the user's environment provides packages, beyond those of an empty environment."""
-        names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.own_names
-        return self._local.gives_packages and bool(names - IN_EACH_ENVIRONMENT)
+        names = self._local.packages.keys() | self._local.from_conda.keys() | self._local.project_package_names
+        return self._local.provides_packages and bool(names - BASE_PACKAGES)
 
     def _resolve(
-        self, target: Target, overrides: Sequence[Pin] = (), more: Sequence[str] = (), excluded: Collection[str] = ()
+        self,
+        target: Target,
+        overrides: Sequence[Pin] = (),
+        extra_requirements: Sequence[str] = (),
+        excluded: Collection[str] = (),
     ) -> list[Pin]:
         """Resolve the project's declared packages with uv, unless a lock or the user's environment replaces them.
 
@@ -190,19 +196,19 @@ class PackageLists:
             extra_requirements: Additional requirements, which are always resolved.
             excluded: The names of packages to omit.
         """
-        is_declared = not self.why_not_declared and self._exported_pins is None
-        if is_declared and (why := why_unreadable(self._project)):
-            raise InvalidRequest(why)
+        is_declared = not self.resolution_error and self._exported_pins is None
+        if is_declared and (reason := unresolvable_reason(self._project)):
+            raise InvalidRequest(reason)
         # This resolution does not see PyTorch's index, so its packages' dependencies are not in the result.
-        of_pytorch = [pin for pin in overrides if _is_from_pytorch(pin)]
+        pytorch_pins = [pin for pin in overrides if _is_from_pytorch(pin)]
         text = uv_commands.resolve(
             self._project,
-            [*self._directory_lines, *more] if is_declared else more,
+            [*self._directory_lines, *extra_requirements] if is_declared else extra_requirements,
             target,
             is_declared=is_declared,
             preferred=self._preferred_versions,
-            overrides=[pin.requirement for pin in overrides if pin not in of_pytorch],
-            excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in of_pytorch)],
+            overrides=[pin.requirement for pin in overrides if pin not in pytorch_pins],
+            excluded=[*excluded, *self._local.from_conda, *(pin.name for pin in pytorch_pins)],
         )
         pins = self._parse_pins(text)
         if not is_declared:
@@ -214,22 +220,26 @@ class PackageLists:
 
         A package that is not found is tried on PyTorch's index, then as the standard build, and is otherwise omitted.
         """
-        wanted = {package.name: package.exact for package in packages if package.exact}
+        requirements_to_find = {
+            package.name: package.exact_requirement for package in packages if package.exact_requirement
+        }
         found: list[Pin] = []
         while True:
             try:
-                return found + self._parse_pins(uv_commands.look_up(self._project, list(wanted.values()), target))
+                return found + self._parse_pins(
+                    uv_commands.look_up(self._project, list(requirements_to_find.values()), target)
+                )
             except UvFailed as error:
-                if (name := error.unavailable(wanted)) is None:
+                if (name := error.find_unavailable(requirements_to_find)) is None:
                     raise
-            requirement = wanted.pop(name)
-            index = _index_of_build(requirement) or self._pytorch_index
+            requirement = requirements_to_find.pop(name)
+            index = _pytorch_index_for(requirement) or self._pytorch_index
             if index and "===" in requirement and not target.wheelhouse:
                 with contextlib.suppress(UvFailed):
                     found += self._parse_pins(uv_commands.look_up(self._project, [requirement], target, index))
                     continue
-            if special_build := re.fullmatch(r"(?P<usual_build>\S+===.+)\+.+", requirement):
-                wanted[name] = special_build["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
+            if local_version := re.fullmatch(r"(?P<usual_build>\S+===.+)\+.+", requirement):
+                requirements_to_find[name] = local_version["usual_build"]  # For example, 2.5.1 instead of 2.5.1+cu121.
 
     def _directory_pins(self) -> list[Pin]:
         """Return pins for the packages that the user installed from project directories."""
@@ -257,7 +267,7 @@ class PackageLists:
         if target.wheelhouse:
             pins = self._from_wheelhouse(pins, target)
         pins = [*self._directory_pins(), *pins]
-        if not self._local.gives_packages:
+        if not self._local.provides_packages:
             return pins
         unlisted = [package for name, package in self._local.packages.items() if name not in locked_names]
         added = self._look_up(unlisted, target)
@@ -268,15 +278,15 @@ class PackageLists:
         """Whether conda installs this exact version, or a project directory replaces the locked package."""
         if self._local.from_conda.get(pin.name) == pin.version:
             return True
-        return pin.name in self._local.own_names and not pin.is_directory
+        return pin.name in self._local.project_package_names and not pin.is_directory
 
     def _from_wheelhouse(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
         """Return the same packages, with each download replaced by the wheelhouse's version."""
-        on_this_machine = [pin for pin in pins if pin.path is not None]
+        local_pins = [pin for pin in pins if pin.path is not None]
         downloads = [pin for pin in pins if pin.path is None]
         # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
-        wanted = [pin.line if pin.version else pin.name for pin in downloads]
-        return on_this_machine + self._parse_pins(uv_commands.look_up(self._project, wanted, target))
+        requirements_to_find = [pin.line if pin.version else pin.name for pin in downloads]
+        return local_pins + self._parse_pins(uv_commands.look_up(self._project, requirements_to_find, target))
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
         """Export the lock file, with each extra and dependency group whose packages the user has installed.
@@ -294,7 +304,7 @@ class PackageLists:
         pins = export(())
         default = needed(pins)
         equal_counts: Counter[str] = Counter()  # by option: how many of its versions the user has
-        candidates = self._extra_and_group_options() if self._local.gives_packages else []
+        candidates = self._extra_and_group_options() if self._local.provides_packages else []
         for option in candidates:
             with contextlib.suppress(UvFailed):
                 added = dict(needed(export([option])).items() - default.items())
@@ -323,10 +333,10 @@ class PackageLists:
         if lock is None:
             return True
         versions = _versions(pins)
-        fitting_tag = re.compile(rf"-none-|-abi3-|-cp{python.replace('.', '')}-")
+        compatible_tag = re.compile(rf"-none-|-abi3-|-cp{python.replace('.', '')}-")
         for package in tomllib.loads(lock.read_text("utf-8")).get("package", ()):
             is_needed = (package["name"], package.get("version")) in versions
-            if is_needed and "wheels" in package and not fitting_tag.search(str(package["wheels"])):
+            if is_needed and "wheels" in package and not compatible_tag.search(str(package["wheels"])):
                 return False
         return True
 
@@ -337,7 +347,7 @@ def pytorch_indexes(pins: Iterable[Pin]) -> list[str]:
     return [url for pin in pins for url in pin.indexes if index.fullmatch(url)]
 
 
-def _index_of_build(requirement: str) -> str:
+def _pytorch_index_for(requirement: str) -> str:
     """Return the index for a special build of PyTorch, or "" for any other requirement."""
     build = _PYTORCH_BUILD.fullmatch(requirement)
     channel = "nightly/" if ".dev" in requirement else ""
@@ -356,7 +366,7 @@ def _with_indexes(lock_text: str, pins: Iterable[Pin]) -> list[Pin]:
     return [pin._replace(indexes=tuple(urls[pin.name, pin.version])) for pin in pins]
 
 
-def _merged(*lists: Sequence[Pin]) -> list[Pin]:
+def _merge_pins(*lists: Sequence[Pin]) -> list[Pin]:
     """Merge the lists, sorted by name. If several lists have the same package, the first list wins."""
     merged: list[Pin] = []
     for pins in lists:

@@ -16,13 +16,15 @@ from taskd.client.project.discovery import Project, directories_upwards
 from taskd.client.project.environment import check_settings
 from taskd.client.project.notes import ProjectNote
 from taskd.errors import InvalidRequest
-from taskd.files.archive import DEPTH_MAX, leads_out
+from taskd.files.archive import DEPTH_MAX, link_may_escape
 
-REST_BYTES_MAX = 100 * 10**6
-REST_NAMES_MAX = 50_000  # Each submission scans up to this many, which takes about a second.
+EXTRA_BYTES_MAX = 100 * 10**6
+EXTRA_NAMES_MAX = 50_000  # Each submission scans up to this many, which takes about a second.
 
 
-def with_repository(project: Project, named: Iterable[str], words: Iterable[str]) -> tuple[Project, list[ProjectNote]]:
+def with_repository(
+    project: Project, explicit_paths: Iterable[str], args: Iterable[str]
+) -> tuple[Project, list[ProjectNote]]:
     """Set the project's `repository` if a git repository around it can be sent too. Raises OSError.
 
     Returns the project, and a note with the reason if there is such a repository but it is not sent.
@@ -33,60 +35,62 @@ def with_repository(project: Project, named: Iterable[str], words: Iterable[str]
         args: The command's arguments, and the paths and patterns of its options.
     """
     root = Path(project.root)
-    top = directories_upwards(root)[-1]
+    repository_root = directories_upwards(root)[-1]
     # The search stops below the home directory, but a repository there deserves a note too.
-    if top.parent == Path.home() and not (top / ".git").exists():
-        top = top.parent
-    if top == root or not (top / ".git").exists():
+    if repository_root.parent == Path.home() and not (repository_root / ".git").exists():
+        repository_root = repository_root.parent
+    if repository_root == root or not (repository_root / ".git").exists():
         return project, []
-    whole = project._replace(repository=str(top))
+    project_with_repository = project._replace(repository=str(repository_root))
     try:
-        _check_rest(top, root, {Path(os.path.normpath(path)) for path in named})
-        if whole.settings_directory != root:
-            check_settings(whole)
+        _check_repository(repository_root, root, {Path(os.path.normpath(path)) for path in explicit_paths})
+        if project_with_repository.settings_directory != root:
+            check_settings(project_with_repository)
     except InvalidRequest as error:
         reason = error.message
     except OSError as error:
         reason = f"{error.filename} cannot be read. Exclude it in .taskdignore"
     else:
-        return whole, []
+        return project_with_repository, []
     text = f"only {root} is sent, not the git repository around it: {reason}"
-    return project, [ProjectNote(text, is_repeated=any("../" in word for word in words))]
+    return project, [ProjectNote(text, is_repeated=any("../" in arg for arg in args))]
 
 
-def _check_rest(top: Path, root: Path, named: Collection[Path]) -> None:
+def _check_repository(repository_root: Path, root: Path, explicit_paths: Collection[Path]) -> None:
     """Raise InvalidRequest or OSError if the repository should not be sent with the project at `root`."""
-    if top == Path.home():
+    if repository_root == Path.home():
         raise InvalidRequest("that is your home directory")
-    rules = IgnoreRules.above(str(top), is_named=False, lists_untracked=False)
-    if not _is_reached(root, top, rules):
+    rules = IgnoreRules.for_source(str(repository_root), is_explicit=False, lists_untracked=False)
+    if not _is_included(root, repository_root, rules):
         raise InvalidRequest("the repository ignores this directory")
     advice = "Pass large directories to --data, or exclude them in .taskdignore"
     total_bytes = 0
-    for count, size_bytes in enumerate(_sizes_in(top, top, rules, {root, *named}), 1):
+    for count, size_bytes in enumerate(
+        _walk_sizes(repository_root, repository_root, rules, {root, *explicit_paths}), 1
+    ):
         total_bytes += size_bytes
-        if total_bytes > REST_BYTES_MAX:
-            raise InvalidRequest(f"the rest has more than {REST_BYTES_MAX // 10**6} MB. {advice}")
-        if count > REST_NAMES_MAX:
-            raise InvalidRequest(f"the rest has more than {REST_NAMES_MAX:,} files. {advice}")
+        if total_bytes > EXTRA_BYTES_MAX:
+            raise InvalidRequest(f"the rest has more than {EXTRA_BYTES_MAX // 10**6} MB. {advice}")
+        if count > EXTRA_NAMES_MAX:
+            raise InvalidRequest(f"the rest has more than {EXTRA_NAMES_MAX:,} files. {advice}")
 
 
-def _is_reached(root: Path, directory: Path, rules: IgnoreRules) -> bool:
+def _is_included(root: Path, directory: Path, rules: IgnoreRules) -> bool:
     """Whether sending `directory` would include `root` below it: nothing on the way is ignored or is a link."""
     for name in root.relative_to(directory).parts:
         directory /= name
-        if directory.is_symlink() or is_never_sent(str(directory)) or rules.exclude(name, is_directory=True):
+        if directory.is_symlink() or is_never_sent(str(directory)) or rules.is_excluded(name, is_directory=True):
             return False
         rules = rules.inside(str(directory))
     return not rules.is_ignored
 
 
-def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
+def _walk_sizes(directory: Path, repository_root: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
     """Walk a directory, and yield one size in bytes for each name: 0 unless it is a file that would be sent.
 
     Raises InvalidRequest or OSError for a file that could not be sent.
     """
-    if len(directory.parts) - len(top.parts) + 2 >= DEPTH_MAX:
+    if len(directory.parts) - len(repository_root.parts) + 2 >= DEPTH_MAX:
         raise InvalidRequest(f"it has more than {DEPTH_MAX} levels of directories")
     for path in sorted(directory.iterdir()):
         try:
@@ -98,16 +102,18 @@ def _sizes_in(directory: Path, top: Path, rules: IgnoreRules, skipped: Collectio
         is_sent = not (
             path in skipped
             or is_never_sent(str(path), may_be_directory=not is_file)
-            or rules.exclude(path.name, is_directory=is_directory)
+            or rules.is_excluded(path.name, is_directory=is_directory)
         )
         yield status.st_size if is_sent and is_file else 0
         if not is_sent:
             continue
         if is_directory:
-            yield from _sizes_in(path, top, rules.inside(str(path)), skipped)
+            yield from _walk_sizes(path, repository_root, rules.inside(str(path)), skipped)
         elif is_file:
             os.close(os.open(path, os.O_RDONLY))  # Raises if the file cannot be read.
-        elif stat.S_ISLNK(status.st_mode) and leads_out(path.relative_to(top).as_posix(), path.readlink().as_posix()):
+        elif stat.S_ISLNK(status.st_mode) and link_may_escape(
+            path.relative_to(repository_root).as_posix(), path.readlink().as_posix()
+        ):
             raise InvalidRequest(
                 f"the symlink {path} points outside the repository. Pass it to --data, or exclude it in .taskdignore"
             )

@@ -49,14 +49,14 @@ class Pin(NamedTuple):
     @property
     def version(self) -> str:
         """The exact version; empty for a URL or a path."""
-        found = re.match(r"[^ ;=]+==([^ ;]+)", self.line)
-        return found[1] if found else ""
+        match = re.match(r"[^ ;=]+==([^ ;]+)", self.line)
+        return match[1] if match else ""
 
     @property
     def commit(self) -> str:
         """The commit of a package from a git repository; else empty."""
-        found = re.search(r" @ git\+\S+@([0-9a-f]{40})", self.line)
-        return found[1] if found else ""
+        match = re.search(r" @ git\+\S+@([0-9a-f]{40})", self.line)
+        return match[1] if match else ""
 
     @property
     def requirement(self) -> str:
@@ -73,7 +73,9 @@ class Pin(NamedTuple):
         linux = {"sys_platform": "linux", "platform_system": "Linux", "os_name": "posix"}
         try:
             versions = {"python_version": python, "python_full_version": f"{python}.99"}
-            systems = ({**linux, **versions, "platform_machine": processor} for processor in ("x86_64", "aarch64"))
+            systems = (
+                {**linux, **versions, "platform_machine": architecture} for architecture in ("x86_64", "aarch64")
+            )
             return not self.marker or any(map(Marker(self.marker).evaluate, systems))
         except InvalidMarker:
             return True
@@ -82,10 +84,10 @@ class Pin(NamedTuple):
 def read_pins(text: str, directory: Path) -> list[Pin]:
     """Parse the packages in uv's output. Relative paths start at `directory`."""
     pins: list[Pin] = []
-    for commented in _joined_lines(text):
-        if origin := _ORIGIN.fullmatch(commented):  # A comment with the index of the preceding pin.
+    for raw_line in _joined_lines(text):
+        if origin := _ORIGIN.fullmatch(raw_line):  # A comment with the index of the preceding pin.
             pins[-1] = pins[-1]._replace(indexes=(*pins[-1].indexes, origin[1]))
-        line = _without_comment(commented)
+        line = _without_comment(raw_line)
         if line and not line.startswith("--"):
             pins.append(_parse_pin(line, directory))
     return pins
@@ -95,17 +97,17 @@ def _parse_pin(line: str, directory: Path) -> Pin:
     """Parse a line such as `name==1.0 ; marker --hash=...`, `name @ URL` or `-e PATH`."""
     target, _, marker = line.partition(" --hash=")[0].removeprefix("-e ").partition(" ; ")
     name_match = _NAME.match(target)
-    location = _expanded(target.partition(" @ ")[2] if name_match else target, directory)
+    location = _expand_variables(target.partition(" @ ")[2] if name_match else target, directory)
     path = None
     if location.startswith("file:"):
         path = directory / path_of_url(location)
     elif location and "://" not in location:
         path = directory / location
-    name = name_match[0] if name_match else _name_of_archive(path)
+    name = name_match[0] if name_match else _archive_package_name(path)
     return Pin(line, canonicalize_name(name), marker.strip(), path)
 
 
-def _name_of_archive(path: Path | None) -> str:
+def _archive_package_name(path: Path | None) -> str:
     """Return the package name in a file name such as tool-1.0.tar.gz, or "" if it is not such an archive."""
     if path is None:
         return ""
@@ -122,10 +124,10 @@ def write_pins(pins: Iterable[Pin]) -> str:
     return "".join(lines)
 
 
-def _expanded(location: str, directory: Path) -> str:
+def _expand_variables(location: str, directory: Path) -> str:
     """Expand the `${VARIABLES}` in a path or URL. uv expands these too, but leaves them in its output."""
     variables = ChainMap(os.environ, {"PROJECT_ROOT": directory.as_posix()})
-    expanded = VARIABLE.sub(lambda found: variables.get(found[1], found[0]), location)
+    expanded = VARIABLE.sub(lambda match: variables.get(match[1], match[0]), location)
     return expanded if expanded == location else expanded.replace("file:////", "file:///")
 
 
@@ -139,19 +141,19 @@ def with_hashes_of(path: Path, pins: Iterable[Pin], python: str) -> list[Pin]:
     """
     lines: dict[str, list[str]] = defaultdict(list)
     for file in with_includes(path):
-        for line in _lines_of(file):
+        for line in _read_lines(file):
             lines[_package_key(line)].append(line)
     hashed = []
-    lacking = []
+    missing = []
     for pin in pins:
         hashes = _hashes_for(pin, lines[_package_key(pin.line)]) or _hashes_for(pin, lines[pin.name])
         options = "".join(f" --hash={it}" for it in dict.fromkeys(hashes))
         hashed.append(pin._replace(line=pin.line.removesuffix(pin.hash_options) + options) if hashes else pin)
         if not hashes and "#sha256=" not in pin.line and pin.applies(python):
-            lacking.append(pin.path.name if pin.path else pin.name)
-    if lacking and ("--require-hashes", "") in options_in(path):
+            missing.append(pin.path.name if pin.path else pin.name)
+    if missing and ("--require-hashes", "") in options_in(path):
         raise InvalidRequest(
-            f"{path} has --require-hashes, but no hash for {short_list(lacking, 5)}: "
+            f"{path} has --require-hashes, but no hash for {short_list(missing, 5)}: "
             "add the hashes, for example with `uv pip compile --generate-hashes`"
         )
     return hashed
@@ -184,32 +186,32 @@ def path_of_url(url: str) -> Path:
 
 def with_includes(path: Path) -> list[Path]:
     """Return a requirements file and the local files that it includes, recursively."""
-    found = [path]
-    for file in found:  # The list grows.
-        for line in _lines_of(file):
+    files = [path]
+    for file in files:  # The list grows.
+        for line in _read_lines(file):
             if include := _INCLUDE.fullmatch(line):
                 included = (file.parent / include[1].strip("\"'")).resolve()
-                if included not in found and included.is_file():
-                    found.append(included)
-    return found
+                if included not in files and included.is_file():
+                    files.append(included)
+    return files
 
 
 def named_paths(path: Path) -> dict[Path, str]:
     """Map directories to the names in a requirements file's `NAME @ ./DIRECTORY` lines, which uv's output omits."""
-    lines = (line for file in with_includes(path) for line in _lines_of(file))
-    found = filter(None, (re.match(r"(?:-e +)?([\w.-]+)(?:\[.*\])? *@ *(\.\S*)", line) for line in lines))
-    return {path.parent / match[2]: canonicalize_name(match[1]) for match in found}
+    lines = (line for file in with_includes(path) for line in _read_lines(file))
+    matches = filter(None, (re.match(r"(?:-e +)?([\w.-]+)(?:\[.*\])? *@ *(\.\S*)", line) for line in lines))
+    return {path.parent / match[2]: canonicalize_name(match[1]) for match in matches}
 
 
 def options_in(path: Path) -> Iterator[tuple[str, str]]:
     """Yield (long name, value) for each option line in a requirements file and the files that it includes."""
     for file in with_includes(path):
-        for line in _lines_of(file):
-            if found := _OPTION.fullmatch(line):
-                yield _LONG_OPTIONS.get(found[1], found[1]), found[2].strip("\"'")
+        for line in _read_lines(file):
+            if match := _OPTION.fullmatch(line):
+                yield _LONG_OPTIONS.get(match[1], match[1]), match[2].strip("\"'")
 
 
-def _lines_of(path: Path) -> list[str]:
+def _read_lines(path: Path) -> list[str]:
     """Return a requirements file's logical lines, without comments and blank lines; empty if it is missing."""
     content = path.read_bytes() if path.exists() else b""
     is_utf_16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))  # `pip freeze >FILE` in PowerShell writes this.

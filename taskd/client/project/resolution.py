@@ -27,10 +27,10 @@ from taskd.client.project.discovery import (
     read_metadata,
 )
 from taskd.client.project.local_environment import InstalledPackage, LocalEnvironment
-from taskd.client.project.package_list import PackageLists
+from taskd.client.project.package_list import PackageResolver
 from taskd.client.project.pythons import PythonChooser
 from taskd.client.project.requirements import Pin, read_pins, with_includes, write_pins
-from taskd.client.user_cache import Records
+from taskd.client.user_cache import RecordCache
 from taskd.version import VERSION
 
 _LOCKED_PACKAGE = r'^name = "([\w.-]+)"\nversion = "([\w.!]+)"'
@@ -45,9 +45,9 @@ _CODE_AND_TEXT = (".py", ".pyx", ".c", ".cpp", ".cu", ".h", ".md", ".rst")
 _COMMIT_OR_HASH = re.compile(r"(?:@|sha256[:=])([0-9a-f]{40,})")
 _SHORT_COMMIT_CHARS = 7  # as git abbreviates
 
-DOUBTFUL_KEPT_S = 60.0  # How long to cache a result that may have been caused by a network failure.
+SUSPECT_TTL_S = 60.0  # How long to cache a result that may have been caused by a network failure.
 
-_RESOLUTIONS = Records("resolutions")  # by manifest: a Resolution, and the digest of its inputs
+_RESOLUTIONS = RecordCache("resolutions")  # by manifest: a Resolution, and the digest of its inputs
 
 
 class Resolution(NamedTuple):
@@ -55,10 +55,10 @@ class Resolution(NamedTuple):
 
     requirements: str = ""  # as uv wrote them, with local paths
     pythons: Sequence[str] = ()  # minor versions, the chosen one first
-    processors: Sequence[str] = ()
+    architectures: Sequence[str] = ()
     may_download_python: bool = False
     has_unlisted: bool = False  # see PackageResolver
-    why_not_declared: str = ""
+    resolution_error: str = ""
     modules: dict[str, list[str]] = {}  # noqa: RUF012  # see MODULES in environment_archive.py
     expires_utc: float = math.inf
 
@@ -69,7 +69,7 @@ class Resolution(NamedTuple):
         return read_pins(self.requirements, listed_in.parent)
 
 
-def resolution_of(
+def resolve_project(
     project: Project, wheelhouse: str, workers: WorkerSystems, local: LocalEnvironment, python: str
 ) -> Resolution:
     """Resolve a project that has a manifest, or return the cached result. Raises InvalidRequest and OSError.
@@ -80,17 +80,24 @@ def resolution_of(
     key = hashlib.sha256(ascii((project.manifest, Resolution._fields)).encode()).hexdigest()
     wheels = sorted(os.listdir(wheelhouse)) if wheelhouse else None
     uv_variables = sorted(item for item in os.environ.items() if item[0].startswith("UV_"))
-    conditions = (VERSION, project, list(map(sorted, workers)), local._replace(conda=None), wheels, uv_variables)
+    conditions = (
+        VERSION,
+        project,
+        list(map(sorted, workers)),
+        local._replace(conda=None),
+        wheels,
+        uv_variables,
+    )
     preferred = versions_in_other_lists(project)
-    if remembered := _RESOLUTIONS.recall(key):
-        digest, was_python_given, *fields = remembered
+    if stored := _RESOLUTIONS.get(key):
+        digest, was_python_given, *fields = stored
         cached = Resolution(*fields)
         is_same_choice = python == cached.pythons[0] if python else not was_python_given
         if is_same_choice and time.time() < cached.expires_utc and digest == _digest(project, cached, conditions):
             return cached
         preferred = {pin.name: pin.version for pin in reversed(cached.pins(project)) if pin.version} | preferred
     resolution = _resolve(project, wheelhouse, workers, local, python, preferred)
-    _RESOLUTIONS.remember({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
+    _RESOLUTIONS.put({key: [_digest(project, resolution, conditions), bool(python), *resolution]})
     return resolution
 
 
@@ -103,27 +110,27 @@ def _resolve(
     preferred: dict[str, str],
 ) -> Resolution:
     """Resolve a project with uv, keeping the `preferred` versions if possible, and set the result's expiry."""
-    lists = PackageLists(project, local, preferred)
-    found = PythonChooser(project, local, lists, workers, wheelhouse).choose(python)
-    pins = {pin.name: pin for pin in found.pins}
-    installed = local.packages.values() if local.gives_packages else ()
+    resolver = PackageResolver(project, local, preferred)
+    chosen = PythonChooser(project, local, resolver, workers, wheelhouse).choose(python)
+    pins = {pin.name: pin for pin in chosen.pins}
+    installed = local.packages.values() if local.provides_packages else ()
     pinned_as_installed = [it for it in installed if it.name in pins and it.is_pinned_by(pins[it.name])]
     has_lost_special_build = any(
         _is_special_build(package) for package in installed if package not in pinned_as_installed
     )
-    if any(_can_change(pin, project, local) for pin in found.pins):
+    if any(_can_change(pin, project, local) for pin in chosen.pins):
         expires_utc = 0.0  # Expires immediately. The next resolution still prefers these versions.
-    elif lists.why_not_declared or has_lost_special_build:
-        expires_utc = time.time() + DOUBTFUL_KEPT_S
+    elif resolver.resolution_error or has_lost_special_build:
+        expires_utc = time.time() + SUSPECT_TTL_S
     else:
         expires_utc = math.inf
     return Resolution(
-        requirements=write_pins(found.pins),
-        pythons=found.pythons,
-        processors=found.processors,
-        may_download_python=found.may_download_python,
-        has_unlisted=lists.has_unlisted,
-        why_not_declared=lists.why_not_declared,
+        requirements=write_pins(chosen.pins),
+        pythons=chosen.pythons,
+        architectures=chosen.architectures,
+        may_download_python=chosen.may_download_python,
+        has_unlisted=resolver.has_unlisted,
+        resolution_error=resolver.resolution_error,
         modules=_module_digests(pinned_as_installed),
         expires_utc=expires_utc,
     )
@@ -131,7 +138,7 @@ def _resolve(
 
 def _is_special_build(package: InstalledPackage) -> bool:
     """Whether a package that workers could get comes from a URL, or has a local version such as 2.5.1+cu121."""
-    if not package.exact:
+    if not package.exact_requirement:
         return False
     return bool(package.url) or "+" in package.version
 
@@ -148,8 +155,8 @@ def versions_in_other_lists(project: Project) -> dict[str, str]:
     versions: dict[str, str] = {}
     for name, pattern in _OTHER_LISTS.items():
         if project.manifest.name == PYPROJECT and (path := project.manifest.with_name(name)).is_file():
-            found = re.findall(pattern, path.read_text("utf-8", "replace"), re.MULTILINE)
-            versions |= {canonicalize_name(package): version for package, version in found}
+            matches = re.findall(pattern, path.read_text("utf-8", "replace"), re.MULTILINE)
+            versions |= {canonicalize_name(package): version for package, version in matches}
     return versions
 
 
@@ -194,5 +201,7 @@ def _dependency_files(package: Path) -> list[Path]:
         return files
     # A build may read the dependencies from any file that its settings mention. Code and docs change too often.
     settings = filter(Path.is_file, (package / name for name in (PYPROJECT, "setup.py", "setup.cfg")))
-    words = {word for file in settings for word in re.findall(r"\w[\w./-]{0,200}", file.read_text("utf-8", "replace"))}
-    return files + [package / word for word in sorted(words) if not word.endswith(_CODE_AND_TEXT)]
+    tokens = {
+        token for file in settings for token in re.findall(r"\w[\w./-]{0,200}", file.read_text("utf-8", "replace"))
+    }
+    return files + [package / token for token in sorted(tokens) if not token.endswith(_CODE_AND_TEXT)]

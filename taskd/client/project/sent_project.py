@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.discovery import find_project
-from taskd.client.project.environment import WHEELHOUSE, ProjectEnvironment, environment_of, with_notes
+from taskd.client.project.environment import WHEELHOUSE, ProjectEnvironment, describe_environment, with_notes
 from taskd.client.project.notes import ProjectNotes
 from taskd.client.project.repository import with_repository
 from taskd.errors import InvalidRequest
@@ -24,9 +24,9 @@ class SentProject(NamedTuple):
     notes: ProjectNotes
 
 
-def sent_project(
+def prepare_project(
     directory: str,
-    words: Sequence[str],
+    command_args: Sequence[str],
     workers: WorkerSystems,
     *,
     paths: Sequence[str],
@@ -45,21 +45,23 @@ def sent_project(
         variables: The names of the task's environment variables, including its secrets.
         choice: Decisions already made.
     """
-    named = [os.path.join(directory, path) for path in paths]
-    project, root_notes = with_repository(find_project(directory, words), named, [*words, *paths, *fetch])
+    explicit_paths = [os.path.join(directory, path) for path in paths]
+    project, root_notes = with_repository(
+        find_project(directory, command_args), explicit_paths, [*command_args, *paths, *fetch]
+    )
     wheelhouse = os.path.join(project.root, WHEELHOUSE)
     has_wheelhouse = os.path.isdir(wheelhouse)
     sends_git = any(os.path.basename(os.path.normpath(path)) == ".git" for path in paths)
     try:
-        environment, notes = environment_of(
+        environment, notes = describe_environment(
             project, wheelhouse if has_wheelhouse else "", workers, variables, sends_git=sends_git, choice=choice
         )
     except InvalidRequest as error:
         raise with_notes(error, root_notes) from None
     packages = []
     if environment is not None:
-        inner = (package["path"] for package in environment.local_packages)
-        packages = [path for path in inner if path not in ("", environment.list_directory)]
+        package_paths = (package["path"] for package in environment.local_packages)
+        packages = [path for path in package_paths if path not in ("", environment.list_directory)]
     return SentProject(
         root=project.sent_root,
         packages=[os.path.join(project.sent_root, path) for path in packages],

@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.core.tasks.checkpoints import copied_output, newest_files, resume_state
+from taskd.core.tasks.checkpoints import newest_files, resume_state, snapshot_output_archive
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     ResumeState,
@@ -21,10 +21,10 @@ from taskd.core.tasks.spec import (
     decode_spec,
     sent_archives,
 )
-from taskd.protocol.messages import CheckpointCopy, TaskRow
+from taskd.protocol.messages import DirectorySnapshot, TaskRow
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
-_NAMES = re.compile(ARCHIVE_NAME_PATTERN.encode())
+_ARCHIVE_NAME = re.compile(ARCHIVE_NAME_PATTERN.encode())
 
 # "cleaned": by `taskd clean`. "evicted": to free space. "purged": its task is no longer listed.
 DeletionReason = Literal["cleaned", "evicted", "purged"]
@@ -42,57 +42,60 @@ AbsentArchives = dict[str, Deletion | None]
 
 
 @dataclass(slots=True)
-class NamedArchives:
+class ReferencedArchives:
     """The archives that one task references."""
 
     needed: set[str]  # its inputs, output and results
-    newest: list[CheckpointCopy] = field(default_factory=list)  # what its next attempt would start from
-    spare: set[str] = field(default_factory=set)  # from all snapshots; older ones are evicted when the store is full
+    newest_snapshots: list[DirectorySnapshot] = field(default_factory=list)  # what its next attempt would start from
+    # From all snapshots; older ones are evicted when the store is full.
+    evictable: set[str] = field(default_factory=set)
     superseded: set[str] = field(default_factory=set)  # inherited by a retry, but no longer needed
 
     @property
-    def of_newest(self) -> set[str]:
+    def newest_snapshot_archives(self) -> set[str]:
         """The archives of the snapshots that the task's next attempt would start from."""
-        return {name for copy in self.newest for name in copy.archives}
+        return {name for snapshot in self.newest_snapshots for name in snapshot.archives}
 
     @property
-    def kept(self) -> set[str]:
+    def retained(self) -> set[str]:
         """All archives that are retained in the store because of this task."""
-        return self.needed | self.of_newest | self.spare
+        return self.needed | self.newest_snapshot_archives | self.evictable
 
 
-def archives_of_task(row: TaskRow) -> NamedArchives:
+def archives_of_task(row: TaskRow) -> ReferencedArchives:
     """Return the archives that a task references, grouped by how much it needs them.
 
     A regular task needs every archive that its row mentions. The row of a `resume` task also mentions the archives of
     outdated snapshots, so it has to be decoded.
     """
     if b"resume" not in row.spec or not (spec := decode_spec(row.spec)).resumes:  # The first test is much faster.
-        return NamedArchives(names_in(row.spec, row.record))
+        return ReferencedArchives(find_archive_names(row.spec, row.record))
     record = decode_record(row.record)
-    named = NamedArchives(set(sent_archives(spec)))
-    named.needed.update(filter(None, map(copied_output, record.attempts)))
+    referenced = ReferencedArchives(set(sent_archives(spec)))
+    referenced.needed.update(filter(None, map(snapshot_output_archive, record.attempts)))
     if (files := newest_files(record.attempts)) is not None:
-        named.needed.add(files.name)
+        referenced.needed.add(files.name)
     if row.state != SUCCEEDED:
         states = [resume_state(row.id, spec, record)] if spec.array is None else inherited_states(spec)
         for state in states:
-            named.spare |= state.archives
-            named.newest += (kept.copy for kept in (state.newest, state.fallback) if kept is not None)
+            referenced.evictable |= state.archives
+            referenced.newest_snapshots += (
+                saved.snapshot for saved in (state.newest, state.fallback) if saved is not None
+            )
     if row.state < SUCCEEDED:
         for attempt in record.attempts:
-            if attempt.is_presumed_lost and attempt.copies:  # An adoption would make this the newest snapshot again.
-                named.spare.update(attempt.copies[-1].archives)
+            if attempt.is_presumed_lost and attempt.snapshots:  # An adoption would make this the newest snapshot again.
+                referenced.evictable.update(attempt.snapshots[-1].archives)
     if spec.files is not None and spec.files.inherited is not None:
-        named.superseded = spec.files.inherited.archives - named.of_newest
-    return named
+        referenced.superseded = spec.files.inherited.archives - referenced.newest_snapshot_archives
+    return referenced
 
 
-def made_archives(row: TaskRow) -> set[str]:
+def output_archives(row: TaskRow) -> set[str]:
     """Return the archives that hold the returned files and stored output of all of a task's attempts."""
     attempts = decode_record(row.record).attempts
     returned = {files.name for attempt in attempts if (files := decode_report(attempt.report).files) is not None}
-    return returned | set(filter(None, map(copied_output, attempts)))
+    return returned | set(filter(None, map(snapshot_output_archive, attempts)))
 
 
 def inherited_states(spec: TaskSpec) -> list[ResumeState]:
@@ -105,9 +108,9 @@ def inherited_states(spec: TaskSpec) -> list[ResumeState]:
     return [spec.files.inherited] if spec.files is not None and spec.files.inherited is not None else []
 
 
-def names_in(*values: bytes) -> set[str]:
+def find_archive_names(*values: bytes) -> set[str]:
     """Search encoded values for anything that looks like an archive name.
 
     Reading known fields would not be enough, because Python function calls reference archives inside their params.
     """
-    return {found.decode() for value in values for found in _NAMES.findall(value)}
+    return {match.decode() for value in values for match in _ARCHIVE_NAME.findall(value)}

@@ -18,12 +18,12 @@ from itertools import accumulate
 import msgspec
 from msgspec.structs import replace
 
-from taskd.core.tasks.job_numbers import later_number
-from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
+from taskd.core.tasks.job_numbers import later_job_number
+from taskd.core.tasks.spec import ArraySpec, ArrayTask, TaskSpec
 from taskd.protocol.messages import id_text
-from taskd.util.formats.placeholders import Placeholders, as_pattern, fill_item, parameters_text
+from taskd.util.formats.placeholders import Placeholders, escape_glob, fill_item, format_parameters
 
-NUMBER_MAX = (1 << 24) - 1
+ARRAY_INDEX_MAX = (1 << 24) - 1
 NAME_CHARS_MAX = 255
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
@@ -33,9 +33,9 @@ ARRAY_PREFIX_BYTES = 13  # The length of the ID prefix shared by an array's task
 KIND_OFFSET = 6  # The byte of an ID that distinguishes arrays and array tasks from other tasks.
 _KIND = 0xF8  # The bits of that byte that hold the kind.
 _ARRAY = 0x80
-_ENTRY = 0x88
+_ARRAY_TASK = 0x88
 ARRAY_KINDS = range(_ARRAY, _ARRAY + 8)  # The three low bits belong to the digest.
-ENTRY_KINDS = range(_ENTRY, _ENTRY + 8)
+ARRAY_TASK_KINDS = range(_ARRAY_TASK, _ARRAY_TASK + 8)
 _VARIANT = 0b10 << 62
 
 _NO_TIME = TaskSpec("").not_before_utc  # The encoder omits a default only if it is the same object.
@@ -49,72 +49,72 @@ _encode_json = msgspec.json.Encoder().encode
 # -- IDs ---------------------------------------------------------------------------------------------------------------
 
 
-def array_id(origin: bytes, digest: bytes) -> bytes:
+def array_id(submission_id: bytes, digest: bytes) -> bytes:
     """Derive an array's ID. `digest` is 16 bytes that only schedulers can compute from `submission_id`."""
-    number = int.from_bytes(digest)
-    high = int.from_bytes(origin[:6]) << 16 | _ARRAY << 8 | number & 0x7FF
-    return (high << 64 | _VARIANT | number >> 11 & ~(0b11 << 62) & (1 << 64) - 1).to_bytes(16)
+    digest_bits = int.from_bytes(digest)
+    high = int.from_bytes(submission_id[:6]) << 16 | _ARRAY << 8 | digest_bits & 0x7FF
+    return (high << 64 | _VARIANT | digest_bits >> 11 & ~(0b11 << 62) & (1 << 64) - 1).to_bytes(16)
 
 
 def is_array(task_id: bytes) -> bool:
     return task_id[KIND_OFFSET] & _KIND == _ARRAY
 
 
-def is_entry(task_id: bytes) -> bool:
-    return task_id[KIND_OFFSET] & _KIND == _ENTRY
+def is_array_task(task_id: bytes) -> bool:
+    return task_id[KIND_OFFSET] & _KIND == _ARRAY_TASK
 
 
-def array_prefix_of(task_id: bytes) -> bytes:
+def array_task_id_prefix(task_id: bytes) -> bytes:
     """Return the ID prefix shared by an array's tasks, given the ID of the array or of one of its tasks."""
-    return task_id[:6] + bytes((task_id[6] | _ENTRY,)) + task_id[7:ARRAY_PREFIX_BYTES]
+    return task_id[:6] + bytes((task_id[6] | _ARRAY_TASK,)) + task_id[7:ARRAY_PREFIX_BYTES]
 
 
-def array_prefix(entry: bytes) -> bytes:
+def array_id_prefix(task_id: bytes) -> bytes:
     """Return the ID prefix of the array that an array task belongs to. No other task has this prefix."""
-    return entry[:6] + bytes((entry[6] & ~_ENTRY | _ARRAY,)) + entry[7:ARRAY_PREFIX_BYTES]
+    return task_id[:6] + bytes((task_id[6] & ~_ARRAY_TASK | _ARRAY,)) + task_id[7:ARRAY_PREFIX_BYTES]
 
 
-def entry_id(array: bytes, number: int) -> bytes:
-    return array_prefix_of(array) + number.to_bytes(3)
+def array_task_id(array: bytes, index: int) -> bytes:
+    return array_task_id_prefix(array) + index.to_bytes(3)
 
 
-def number_of(entry: bytes) -> int:
+def array_index_of(task_id: bytes) -> int:
     """Extract an array task's index from its ID."""
-    return int.from_bytes(entry[ARRAY_PREFIX_BYTES:])
+    return int.from_bytes(task_id[ARRAY_PREFIX_BYTES:])
 
 
 def short_id(task_id: bytes) -> str:
     """Return the ID suffix that commands accept. An array task keeps its full ID, because its suffix is not unique."""
-    return id_text(task_id) if is_entry(task_id) else id_text(task_id)[-SHORT_ID_CHARS:]
+    return id_text(task_id) if is_array_task(task_id) else id_text(task_id)[-SHORT_ID_CHARS:]
 
 
 # -- Indexes -----------------------------------------------------------------------------------------------------------
 
 
-def count_of(array: ArraySpec) -> int:
+def array_size(array: ArraySpec) -> int:
     """Return the number of tasks in an array."""
-    return sum(last - first + 1 for first, last in array.numbers)
+    return sum(last - first + 1 for first, last in array.index_ranges)
 
 
-def numbers_from(array: ArraySpec, start: int) -> Iterator[int]:
+def indexes_from(array: ArraySpec, start: int) -> Iterator[int]:
     """Yield an array's indexes, from `start` onward."""
-    for first, last in array.numbers:
+    for first, last in array.index_ranges:
         if last >= start:
             yield from range(max(first, start), last + 1)
 
 
-def has_number(array: ArraySpec, number: int) -> bool:
-    ranges_started = bisect_right(array.numbers, (number, NUMBER_MAX + 1))  # ranges that start at or below it
+def has_index(array: ArraySpec, index: int) -> bool:
+    ranges_started = bisect_right(array.index_ranges, (index, ARRAY_INDEX_MAX + 1))  # ranges that start at or below it
     if ranges_started == 0:
         return False
-    _, last = array.numbers[ranges_started - 1]
-    return number <= last
+    _, last = array.index_ranges[ranges_started - 1]
+    return index <= last
 
 
 # -- Array tasks -------------------------------------------------------------------------------------------------------
 
 
-class Entries:
+class ArrayTaskBuilder:
     """Builds the specs of an array's tasks by expanding placeholders.
 
     In arguments, `fetch` and the name, `{}` stands for the item and `{#}` for the index. `{{}}` and `{{#}}` are escapes
@@ -129,7 +129,7 @@ class Entries:
         assert spec.array is not None
         self._array = array
         self._item_blocks = spec.array.items
-        self._ranges = spec.array.numbers
+        self._ranges = spec.array.index_ranges
         self._template = replace(spec, array=None, not_before_utc=_NO_TIME, retry_of=b"", notify=None)
         fetch = spec.files.fetch if spec.files is not None else ()
         self._has_placeholders = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
@@ -140,124 +140,124 @@ class Entries:
         self._cached_block: list[msgspec.Raw] = []  # the most recently unpacked block
         self._cached_block_index: int | None = None
 
-    def spec(self, number: int) -> TaskSpec:
+    def spec(self, index: int) -> TaskSpec:
         """Build the spec of the array task with this index. Raises ValueError if its item cannot be read."""
-        spec = self._spec_with_parameters(number) if self._parameter_names else self._spec_with_item(number)
+        spec = self._spec_with_parameters(index) if self._parameter_names else self._spec_with_item(index)
         if self._send_paths and spec.files is not None:
-            spec = replace(spec, files=replace(spec.files, own=self.own_archives(number)))
-        if number in self._inherited and spec.files is not None:
-            spec = replace(spec, files=replace(spec.files, inherited=self._inherited[number]))
+            spec = replace(spec, files=replace(spec.files, per_task=self.per_task_archives(index)))
+        if index in self._inherited and spec.files is not None:
+            spec = replace(spec, files=replace(spec.files, inherited=self._inherited[index]))
         return spec
 
-    def own_archives(self, number: int) -> tuple[tuple[str, int], ...]:
+    def per_task_archives(self, index: int) -> tuple[tuple[str, int], ...]:
         """Return (name, offset) for each archive with input files specific to this array task.
 
         Raises ValueError if the task's item cannot be read, or if one of its files is not in any archive.
         """
         if self._parameter_names:
-            values = self.parameters(number)
-            paths = [self._placeholders.fill(template, values, number) for template in self._send_paths]
+            values = self.parameters(index)
+            paths = [self._placeholders.fill(template, values, index) for template in self._send_paths]
         else:
-            item = _read_text(self._item(number)) if self._item_blocks else str(number)
-            paths = [fill_item(template, number, item) for template in self._send_paths]
+            item = _read_text(self._item(index)) if self._item_blocks else str(index)
+            paths = [fill_item(template, index, item) for template in self._send_paths]
         for path in paths:
             if path not in self._archive_by_path:
-                raise ValueError(f"task {number} needs {path[:NAME_CHARS_MAX]!r}, which is not in any archive")
+                raise ValueError(f"task {index} needs {path[:NAME_CHARS_MAX]!r}, which is not in any archive")
         return tuple(dict.fromkeys(self._archive_by_path[path] for path in paths))
 
     @cached_property
     def _archive_by_path(self) -> dict[str, tuple[str, int]]:
         return {path: (name, offset) for name, offsets in self._archives.items() for path, offset in offsets.items()}
 
-    def _spec_with_item(self, number: int) -> TaskSpec:
+    def _spec_with_item(self, index: int) -> TaskSpec:
         """Build an array task's spec by substituting its item and index into the array's spec."""
         template = self._template
         name = template.name
         argv = template.argv
         shell = template.shell
         params = template.params
-        item = str(number)
+        item = str(index)
         if self._item_blocks and template.type == "command":
-            item = _read_text(self._item(number))
+            item = _read_text(self._item(index))
         elif self._item_blocks:  # A handler's item is an object with additional params.
-            params = _encode_json(_read_object(params) | _read_object(self._item(number)))
+            params = _encode_json(_read_object(params) | _read_object(self._item(index)))
             item = ""
         elif b'"{' in params:  # Without items, a param that is exactly a placeholder becomes the index.
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
             params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')
         if self._has_placeholders:
-            name = fill_item(name, number, item)[:NAME_CHARS_MAX]
+            name = fill_item(name, index, item)[:NAME_CHARS_MAX]
             if self._item_blocks:
-                argv = tuple([fill_item(argument, number, item) for argument in argv])
-                shell = fill_item(shell, number, "{}")  # Only the index is substituted, to prevent shell injection.
+                argv = tuple([fill_item(argument, index, item) for argument in argv])
+                shell = fill_item(shell, index, "{}")  # Only the index is substituted, to prevent shell injection.
             else:
-                argv = tuple([fill_item(argument, number, None) for argument in argv])
-                shell = fill_item(shell, number, None)
+                argv = tuple([fill_item(argument, index, None) for argument in argv])
+                shell = fill_item(shell, index, None)
             if template.files is not None:
-                fetch = tuple([fill_item(pattern, number, as_pattern(item)) for pattern in template.files.fetch])
+                fetch = tuple([fill_item(pattern, index, escape_glob(item)) for pattern in template.files.fetch])
                 template = replace(template, files=replace(template.files, fetch=fetch))
-        entry = Entry(self._array, number, item, template.job_number)
-        spec = replace(template, name=name, argv=argv, shell=shell, params=params, entry=entry)
+        array_task = ArrayTask(self._array, index, item, template.job_number)
+        spec = replace(template, name=name, argv=argv, shell=shell, params=params, array_task=array_task)
         if template.job_number:  # The Slurm job numbers of array tasks follow that of their array.
-            return replace(spec, job_number=later_number(template.job_number, 1 + self._entries_before(number)))
+            return replace(spec, job_number=later_job_number(template.job_number, 1 + self._tasks_before(index)))
         return spec
 
-    def parameters(self, number: int) -> dict[str, str]:
+    def parameters(self, index: int) -> dict[str, str]:
         """Return an array task's named parameters; empty if the array has no names. Raises ValueError."""
         return (
-            dict(zip(self._parameter_names, _read_values(self._item(number)), strict=True))
+            dict(zip(self._parameter_names, _read_values(self._item(index)), strict=True))
             if self._parameter_names
             else {}
         )
 
-    def _spec_with_parameters(self, number: int) -> TaskSpec:
+    def _spec_with_parameters(self, index: int) -> TaskSpec:
         """Build an array task's spec by substituting its named parameters into the array's spec."""
-        common = self._template
-        values = self.parameters(number)
-        fill = partial(self._placeholders.fill, values=values, number=number)
-        name = fill(common.name)
-        if not self._placeholders.names_in(common.name):
-            name = f"{name} {parameters_text(values)}".lstrip()
-        files = common.files
+        template = self._template
+        values = self.parameters(index)
+        fill = partial(self._placeholders.fill, values=values, index=index)
+        name = fill(template.name)
+        if not self._placeholders.names_in(template.name):
+            name = f"{name} {format_parameters(values)}".lstrip()
+        files = template.files
         if files is not None:
-            files = replace(files, fetch=tuple([fill(pattern, convert=as_pattern) for pattern in files.fetch]))
+            files = replace(files, fetch=tuple([fill(pattern, convert=escape_glob) for pattern in files.fetch]))
         return replace(
-            common,
+            template,
             name=name[:NAME_CHARS_MAX],
-            argv=tuple([fill(argument) for argument in common.argv]),
-            shell=fill(common.shell),  # It has no named placeholders, to prevent shell injection.
-            env={variable: fill(value) for variable, value in common.env.items()},
+            argv=tuple([fill(argument) for argument in template.argv]),
+            shell=fill(template.shell),  # It has no named placeholders, to prevent shell injection.
+            env={variable: fill(value) for variable, value in template.env.items()},
             files=files,
-            entry=Entry(self._array, number, parameters=values),
+            array_task=ArrayTask(self._array, index, parameters=values),
         )
 
     @cached_property
     def _placeholders(self) -> Placeholders:
         return Placeholders(self._parameter_names)
 
-    def _entries_before(self, number: int) -> int:
+    def _tasks_before(self, index: int) -> int:
         """Count the array's tasks with a lower index. Indexes can have gaps."""
-        index = bisect_right(self._ranges, (number, NUMBER_MAX + 1)) - 1
-        first, _ = self._ranges[index]
-        return self._entries_before_range[index] + number - first
+        range_index = bisect_right(self._ranges, (index, ARRAY_INDEX_MAX + 1)) - 1
+        first, _ = self._ranges[range_index]
+        return self._tasks_before_range[range_index] + index - first
 
     @cached_property
-    def _entries_before_range(self) -> list[int]:
+    def _tasks_before_range(self) -> list[int]:
         """For each index range, the number of tasks in all earlier ranges."""
         return list(accumulate((last - first + 1 for first, last in self._ranges), initial=0))
 
-    def _item(self, number: int) -> msgspec.Raw:
+    def _item(self, index: int) -> msgspec.Raw:
         """Return an array task's JSON item. Items are stored in compressed blocks, and the last block used is
         cached.
         """
-        index, index_in_block = divmod(number - 1, BLOCK_ITEMS)
-        if self._cached_block_index != index:
-            self._cached_block = unpacked(self._item_blocks[index])
-            self._cached_block_index = index
+        block_index, index_in_block = divmod(index - 1, BLOCK_ITEMS)
+        if self._cached_block_index != block_index:
+            self._cached_block = unpack_items(self._item_blocks[block_index])
+            self._cached_block_index = block_index
         return self._cached_block[index_in_block]
 
 
-def unpacked(block: bytes) -> list[msgspec.Raw]:
+def unpack_items(block: bytes) -> list[msgspec.Raw]:
     """Decompress and decode a block of items. Raises ValueError if it is corrupt or too large."""
     reader = zlib.decompressobj()
     try:

@@ -8,9 +8,9 @@ from struct import Struct as Layout
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import is_array, is_entry
+from taskd.core.tasks.arrays import is_array, is_array_task
+from taskd.core.tasks.privilege_guards import task_kinds
 from taskd.core.tasks.spec import Condition, ExecTarget, TaskState, decode_record
-from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.protocol.messages import TaskRow
 
 ID_BYTES = 16
@@ -18,8 +18,8 @@ ID_BYTES = 16
 # A timed ID packs a time and a task ID. The bytes sort by time, for times since 1970.
 _TIMED_ID = Layout(f">d{ID_BYTES}s")
 TIMED_ID_BYTES = _TIMED_ID.size
-timed_id_of: Callable[[float, bytes], bytes] = _TIMED_ID.pack
-due_of: Callable[[bytes], tuple[float, bytes]] = _TIMED_ID.unpack
+pack_timed_id: Callable[[float, bytes], bytes] = _TIMED_ID.pack
+unpack_timed_id: Callable[[bytes], tuple[float, bytes]] = _TIMED_ID.unpack
 _QUEUED = int(TaskState.QUEUED)
 _WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
@@ -77,7 +77,7 @@ class Backlog(Struct, array_like=True):
     dependents: list[Dependent] = []
     waiting: list[WaitingCount] = []
 
-    def parts(self, size: int) -> list[Backlog]:
+    def split(self, size: int) -> list[Backlog]:
         """Split the backlog into one or more parts, each with at most `size` rows and `size` groups of each kind."""
         longest = max(len(self.rows), len(self.ready), len(self.delayed), len(self.waiting), 1)
         spans = [slice(start, start + size) for start in range(0, longest, size)]
@@ -90,12 +90,12 @@ class Backlog(Struct, array_like=True):
         return parts
 
 
-class _FilesOfSpec(Struct):
+class _FilesFields(Struct):
     resume: bool = False
     fetch: tuple[str, ...] = ()
 
 
-class _ClassOfSpec(Struct):
+class _SchedulingFields(Struct):
     """The spec fields that decide where and when a task runs, decodable without the cost of the rest.
 
     After a restart, any other TaskSpec field has no effect until the task is read.
@@ -114,7 +114,7 @@ class _ClassOfSpec(Struct):
     env: msgspec.Raw = msgspec.Raw()
     cwd: str = ""
     many: bool = False
-    files: _FilesOfSpec | None = None
+    files: _FilesFields | None = None
     terminal: bool = False
     port: bool = False
     job_number: int = 0
@@ -125,17 +125,17 @@ class _ClassOfSpec(Struct):
         return self.files is not None and bool(self.files.fetch)
 
     @property
-    def may_give_way(self) -> bool:
+    def is_preemptible(self) -> bool:
         """Whether the task can be preempted: it resumes from its saved state, and is not interactive or a Slurm job."""
         resumes = self.files is not None and self.files.resume
-        may_start_again = not (self.terminal or self.port or self.job_number)
-        return resumes and may_start_again
+        can_restart = not (self.terminal or self.port or self.job_number)
+        return resumes and can_restart
 
 
-_decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
+_decode_class = msgspec.msgpack.Decoder(_SchedulingFields).decode
 
 
-Parts = tuple[bytes, int, int, str, str, str, float, bytes, bytes]  # id, state, priority, queue, type, owner, ...
+RowColumns = tuple[bytes, int, int, str, str, str, float, bytes, bytes]  # id, state, priority, queue, type, owner, ...
 
 
 class BacklogLoader:
@@ -150,37 +150,37 @@ class BacklogLoader:
         self._deadlines = bytearray()
         self._dependents: list[Dependent] = []
 
-    def sift(self, tasks: Iterable[Parts]) -> Iterator[Parts]:
+    def add_tasks(self, tasks: Iterable[RowColumns]) -> Iterator[RowColumns]:
         """Add these tasks, which must be in ID order, and yield those whose full row is needed.
 
         Raises msgspec.DecodeError if a task is corrupt.
         """
-        for parts in tasks:
+        for columns in tasks:
             self.count += 1
-            self.last_id = parts[0]
-            if not self._add_compact(parts):
-                yield parts
+            self.last_id = columns[0]
+            if not self._add_compact(columns):
+                yield columns
 
-    def _add_compact(self, parts: Parts) -> bool:
+    def _add_compact(self, columns: RowColumns) -> bool:
         """Add a waiting task in compact form, to the group of its scheduling class.
 
         Returns False, and adds nothing, if the leader needs the task's full row.
         """
-        task_id, state, priority, queue, type, owner, submitted_s, spec, record_bytes = parts
+        task_id, state, priority, queue, type, owner, submitted_s, spec, record_bytes = columns
         if state not in _COMPACT_STATES or is_array(task_id):
             return False
         record = decode_record(record_bytes)
-        if record.cancel_wanted or record.runs_alone:
+        if record.cancel_requested or record.runs_alone:
             return False
         scheduling_class = _decode_class(spec)
         if scheduling_class.on_lost == "fail" and record.is_last_run_lost:
             return False
-        if scheduling_class.deadline_utc and not record.may_have_begun:
-            self._deadlines += timed_id_of(scheduling_class.deadline_utc, task_id)
-        is_of_array = is_entry(task_id)
-        if scheduling_class.after and not is_of_array:
+        if scheduling_class.deadline_utc and not record.may_have_launched:
+            self._deadlines += pack_timed_id(scheduling_class.deadline_utc, task_id)
+        belongs_to_array = is_array_task(task_id)
+        if scheduling_class.after and not belongs_to_array:
             self._dependents.append(Dependent(task_id, state, scheduling_class.after))
-        kinds = kinds_of(type, owner, scheduling_class.origin)
+        kinds = task_kinds(type, owner, scheduling_class.origin)
         amounts = (tuple(scheduling_class.resources.items()), tuple(sorted(scheduling_class.limits.items())))
         has_process_options = bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many)
         # The tasks of one group have the same scheduling class, so one spec can stand for all of them.
@@ -189,14 +189,14 @@ class BacklogLoader:
             queue,
             owner,
             kinds,
-            is_of_array,
+            belongs_to_array,
             scheduling_class.on_lost,
             scheduling_class.constraints,
             amounts,
             scheduling_class.parent,
             scheduling_class.exclusive,
             scheduling_class.exec_of is not None,
-            scheduling_class.may_give_way,
+            scheduling_class.is_preemptible,
             scheduling_class.returns_files,
             bool(scheduling_class.deadline_utc),
             type != "command" and has_process_options,
@@ -205,14 +205,16 @@ class BacklogLoader:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:
             _, _, delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
-            delayed.extend(timed_id_of(record.due_utc, task_id))
+            delayed.extend(pack_timed_id(record.due_utc, task_id))
         else:
             _, ready = self._ready.setdefault((priority, group), (spec, bytearray()))
-            ready.extend(timed_id_of(submitted_s, task_id))
+            ready.extend(pack_timed_id(submitted_s, task_id))
         return True
 
-    def backlog(self, whole: list[TaskRow]) -> Backlog:
+    def backlog(self, full_rows: list[TaskRow]) -> Backlog:
         """Build the backlog of all added tasks. `full_rows` are the rows of the tasks that `add_tasks` yielded."""
         ready = [ReadyTasks(spec, bytes(timed_ids)) for spec, timed_ids in self._ready.values()]
         delayed = [DelayedTasks(state, spec, bytes(timed_ids)) for state, spec, timed_ids in self._delayed.values()]
-        return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values()))
+        return Backlog(
+            full_rows, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values())
+        )

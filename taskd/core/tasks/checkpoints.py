@@ -18,14 +18,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
-    ORIGIN_START,
+    ORIGIN_TEXT_PREFIX,
     SUCCEEDED,
     Attempt,
-    KeptCopy,
     Outcome,
     Record,
     ResumeState,
     ReturnedFiles,
+    SavedSnapshot,
     TaskSpec,
     UsedDirectory,
     decode_record,
@@ -33,19 +33,19 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.protocol.messages import AttemptOrigin, CheckpointCopy, CopyStatus, TaskRow, Term
+from taskd.protocol.messages import AttemptOrigin, DirectorySnapshot, SnapshotStatus, TaskRow, Term
 
-COPIES_KEPT = 2  # Per attempt.
+SNAPSHOTS_KEPT = 2  # Per attempt.
 DIRECTORIES_MAX = 8
 PROVEN_S = 600.0  # An attempt that has run this long has proven that its state is usable.
 FALLBACK_S_MAX = 3600.0  # The maximum work that is repeated because an attempt failed early.
 RECENT_S = 900.0  # After a loss, a snapshot up to this much older than the directory is as good as the directory.
 
-_OWN_FAILURES = (Outcome.EXIT_NONZERO, Outcome.SIGNAL)
-_COPY_ID = re.compile(r"([0-9a-f]{32}|)/((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
+_TASK_FAILURES = (Outcome.EXIT_NONZERO, Outcome.SIGNAL)
+_SNAPSHOT_ID = re.compile(r"([0-9a-f]{32}|)/((?:[0-9]{1,19}\.){5}[0-9a-f]{32})/([0-9]{1,18})")
 
 
-class CopyId(NamedTuple):
+class SnapshotId(NamedTuple):
     """Identifies the snapshot (or result) for which an archive was uploaded to the file store."""
 
     chain: str  # `ResumeState.chain` in hexadecimal. Empty for the files of an attempt that has not succeeded.
@@ -53,12 +53,12 @@ class CopyId(NamedTuple):
     number: int  # 0 for the files that the attempt returns
 
     @classmethod
-    def parse(cls, text: str) -> CopyId | None:
+    def parse(cls, text: str) -> SnapshotId | None:
         """Parse the format produced by `text`, or return None if it does not match."""
-        found = _COPY_ID.fullmatch(text)
-        if found is None:
+        match = _SNAPSHOT_ID.fullmatch(text)
+        if match is None:
             return None
-        chain, fence, number = found.groups()
+        chain, fence, number = match.groups()
         return cls(chain, fence, int(number))
 
     @property
@@ -94,27 +94,30 @@ def task_of_fence(fence: str) -> bytes:
 # -- Recording ---------------------------------------------------------------------------------------------------------
 
 
-def record_copies(attempt: Attempt, status: CopyStatus | None) -> bool:
+def record_snapshots(attempt: Attempt, status: SnapshotStatus | None) -> bool:
     """Record a worker's reported origin and snapshot on an attempt. Returns whether anything changed."""
     if status is None:
         return False
-    before = attempt.origin, attempt.copies
+    before = attempt.origin, attempt.snapshots
     attempt.origin = attempt.origin or status.origin
     if status.newest is not None:
-        attempt.copies = join_copies((*attempt.copies, status.newest))
-    return (attempt.origin, attempt.copies) != before
+        attempt.snapshots = merge_snapshots((*attempt.snapshots, status.newest))
+    return (attempt.origin, attempt.snapshots) != before
 
 
-def join_copies(copies: Iterable[CheckpointCopy]) -> tuple[CheckpointCopy, ...]:
+def merge_snapshots(snapshots: Iterable[DirectorySnapshot]) -> tuple[DirectorySnapshot, ...]:
     """Merge the snapshots listed by several versions of one attempt, keeping the newest SNAPSHOTS_KEPT, oldest first.
 
     Ties between equal numbers are broken by the encoding, so the input order does not matter.
     """
-    by_number = {copy.number: copy for copy in sorted(copies, key=lambda copy: (copy.number, encode(copy)))}
-    return tuple(by_number.values())[-COPIES_KEPT:]
+    by_number = {
+        snapshot.number: snapshot
+        for snapshot in sorted(snapshots, key=lambda snapshot: (snapshot.number, encode(snapshot)))
+    }
+    return tuple(by_number.values())[-SNAPSHOTS_KEPT:]
 
 
-def join_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> AttemptOrigin | None:
+def merge_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> AttemptOrigin | None:
     """Merge the origins in two versions of one attempt. If they differ, the choice is arbitrary but deterministic."""
     return max(filter(None, (one, other)), key=encode, default=None)
 
@@ -127,7 +130,7 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
     assert spec.files is not None
     state = spec.files.inherited or ResumeState(task_id)
     for attempt in record.attempts:
-        was_cancelled = record.cancel_wanted and attempt is record.attempts[-1]
+        was_cancelled = record.cancel_requested and attempt is record.attempts[-1]
         state = _after_attempt(state, attempt.key(task_id).fence, attempt, was_cancelled=was_cancelled)
     return state
 
@@ -135,14 +138,14 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
 def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
     """Return the seconds of work in the snapshot that the next attempt would start from, or 0 if there is none."""
     state = resume_state(task_id, spec, record)
-    kept = state.fallback or state.newest
-    if kept is None:
+    saved = state.fallback or state.newest
+    if saved is None:
         return 0.0
     # `saved.work_s` assumes that each attempt continued the previous one, so it would double-count concurrent attempts.
     for attempt in record.attempts:
-        if kept.copy in attempt.copies:
-            return attempt.initial_work_s + kept.copy.ran_s
-    return kept.work_s
+        if saved.snapshot in attempt.snapshots:
+            return attempt.initial_work_s + saved.snapshot.ran_s
+    return saved.work_s
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:
@@ -154,12 +157,12 @@ def state_for_retry(row: TaskRow) -> ResumeState | None:
     if not spec.resumes or row.state == SUCCEEDED:
         return None
     state = resume_state(row.id, spec, decode_record(row.record))
-    return state if state.copies or state.directories else None
+    return state if state.snapshots or state.directories else None
 
 
-def with_chosen_fallback(state: ResumeState, *, wants_previous: bool) -> ResumeState:
+def with_chosen_fallback(state: ResumeState, *, use_previous: bool) -> ResumeState:
     """Return the state for a manual retry, which falls back to an older snapshot (if any) only on request."""
-    if not wants_previous:
+    if not use_previous:
         return replace(state, fallback=None)
     return replace(state, fallback=state.fallback or next(iter(state.while_running), None))
 
@@ -177,14 +180,16 @@ def after_repairs(state: ResumeState, repairs: Mapping[str, int]) -> ResumeState
         return state
     *older, newest = state.directories
     directories = (*older, replace(newest, is_repaired=True))
-    return replace(state, directories=directories, only_on=repairs[newest.fence], fallback=None, while_running=())
+    return replace(
+        state, directories=directories, required_worker=repairs[newest.fence], fallback=None, while_running=()
+    )
 
 
 def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
     """Apply one attempt to the state: add its run time, snapshots and directory.
 
     If the directory holds substantial work that is in no snapshot, the next attempt is pinned to the same worker
-    (`only_on`).
+    (`required_worker`).
     """
     is_lost = attempt.outcome is Outcome.LOST
     if attempt.origin is None:
@@ -193,41 +198,43 @@ def _after_attempt(before: ResumeState, fence: str, attempt: Attempt, *, was_can
         if not is_lost or before.fallback is not None:
             return before
         return _with_directory(before, UsedDirectory(fence, attempt.dispatched_utc, is_lost, worker=attempt.worker))
-    start = _at_start(before, attempt.origin)
-    new_copies = [KeptCopy(copy, start.work_s + copy.ran_s) for copy in reversed(attempt.copies)]
+    start = _state_at_start(before, attempt.origin)
+    new_snapshots = [SavedSnapshot(snapshot, start.work_s + snapshot.ran_s) for snapshot in reversed(attempt.snapshots)]
     state = replace(start, work_s=start.work_s + _run_time_s(attempt))
-    if new_copies:
-        state = replace(state, newest=new_copies[0], directories=())
-        copied_utc = new_copies[0].copy.taken_utc
+    if new_snapshots:
+        state = replace(state, newest=new_snapshots[0], directories=())
+        snapshotted_utc = new_snapshots[0].snapshot.taken_utc
     else:
-        uncopied_s = start.work_s - start.copied_work_s
-        copied_utc = attempt.started_utc - uncopied_s
-    state = _with_fallback(state, new_copies, attempt, was_cancelled=was_cancelled)
-    directory = UsedDirectory(fence, copied_utc, is_lost, state.is_repaired, attempt.worker)
-    needs_same_worker = _is_far_ahead_of_copy(attempt, directory)
-    return replace(_with_directory(state, directory), only_on=attempt.worker if needs_same_worker else 0)
+        unsaved_s = start.work_s - start.snapshot_work_s
+        snapshotted_utc = attempt.started_utc - unsaved_s
+    state = _with_fallback(state, new_snapshots, attempt, was_cancelled=was_cancelled)
+    directory = UsedDirectory(fence, snapshotted_utc, is_lost, state.is_repaired, attempt.worker)
+    needs_same_worker = _is_far_ahead_of_snapshot(attempt, directory)
+    return replace(_with_directory(state, directory), required_worker=attempt.worker if needs_same_worker else 0)
 
 
-def _with_fallback(state: ResumeState, own: list[KeptCopy], attempt: Attempt, *, was_cancelled: bool) -> ResumeState:
+def _with_fallback(
+    state: ResumeState, new_snapshots: list[SavedSnapshot], attempt: Attempt, *, was_cancelled: bool
+) -> ResumeState:
     """Update the fallback candidates, and choose one if this attempt failed early.
 
     An attempt that started from scratch or ran for PROVEN_S had a sound state, so its `new_snapshots` become the
     candidates. After an early failure, the newest untried candidate is chosen, unless the task has already fallen back.
     """
     assert attempt.origin is not None
-    own_while_running = tuple(kept for kept in own if not kept.copy.is_final)
+    new_while_running = tuple(saved for saved in new_snapshots if not saved.snapshot.is_final)
     if attempt.origin.kind == "beginning" or _run_time_s(attempt) >= PROVEN_S:
-        return replace(state, while_running=own_while_running, has_fallen_back=False)
-    recent = tuple(kept for kept in state.while_running if state.work_s - kept.work_s <= FALLBACK_S_MAX)
-    untried = [kept for kept in recent if kept.copy.index != attempt.origin.index]
-    has_failed_by_itself = attempt.outcome in _OWN_FAILURES and not was_cancelled
+        return replace(state, while_running=new_while_running, has_fallen_back=False)
+    recent = tuple(saved for saved in state.while_running if state.work_s - saved.work_s <= FALLBACK_S_MAX)
+    untried = [saved for saved in recent if saved.snapshot.index != attempt.origin.index]
+    is_task_failure = attempt.outcome in _TASK_FAILURES and not was_cancelled
     fallback = None
-    if untried and has_failed_by_itself and not state.has_fallen_back:
+    if untried and is_task_failure and not state.has_fallen_back:
         fallback = untried[0]
-    return replace(state, while_running=recent or own_while_running, fallback=fallback)
+    return replace(state, while_running=recent or new_while_running, fallback=fallback)
 
 
-def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
+def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
     """Return the state at the instant an attempt starts from `origin`.
 
     `work_s` is set to the work that the origin contains. Starting from the fallback discards all other saved states.
@@ -238,12 +245,12 @@ def _at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
         state = replace(state, directories=tuple(replace(it, is_repaired=False) for it in state.directories))
     if origin.kind == "beginning":
         return replace(state, work_s=0.0)
-    if fallback is not None and origin.index == fallback.copy.index:
+    if fallback is not None and origin.index == fallback.snapshot.index:
         return ResumeState(state.chain, newest=fallback, work_s=fallback.work_s, has_fallen_back=True)
-    for kept in state.copies:
-        if kept.copy.index == origin.index:
-            return replace(state, newest=kept, work_s=kept.work_s)
-    return replace(state, work_s=max(state.work_s, state.copied_work_s + origin.uncopied_s))
+    for saved in state.snapshots:
+        if saved.snapshot.index == origin.index:
+            return replace(state, newest=saved, work_s=saved.work_s)
+    return replace(state, work_s=max(state.work_s, state.snapshot_work_s + origin.unsaved_s))
 
 
 def _run_time_s(attempt: Attempt) -> float:
@@ -251,24 +258,24 @@ def _run_time_s(attempt: Attempt) -> float:
 
     An open or lost attempt counts only up to its last snapshot, because its real end time is unknown.
     """
-    until_copy_s = attempt.copies[-1].ran_s if attempt.copies else 0.0
-    if attempt.outcome in (None, Outcome.LOST) or _has_final_copy(attempt):
-        return until_copy_s
-    return max(until_copy_s, attempt.ended_utc - attempt.started_utc)
+    until_snapshot_s = attempt.snapshots[-1].ran_s if attempt.snapshots else 0.0
+    if attempt.outcome in (None, Outcome.LOST) or _has_final_snapshot(attempt):
+        return until_snapshot_s
+    return max(until_snapshot_s, attempt.ended_utc - attempt.started_utc)
 
 
-def _has_final_copy(attempt: Attempt) -> bool:
-    return bool(attempt.copies) and attempt.copies[-1].is_final
+def _has_final_snapshot(attempt: Attempt) -> bool:
+    return bool(attempt.snapshots) and attempt.snapshots[-1].is_final
 
 
-def _is_far_ahead_of_copy(attempt: Attempt, directory: UsedDirectory) -> bool:
+def _is_far_ahead_of_snapshot(attempt: Attempt, directory: UsedDirectory) -> bool:
     """Whether a finished attempt's directory holds enough unsaved work to be worth waiting for its worker."""
-    if attempt.outcome is None or _has_final_copy(attempt):
+    if attempt.outcome is None or _has_final_snapshot(attempt):
         return False
-    left = decode_report(attempt.report).left
-    if left is not None and left.is_lost:  # The worker did not have the space to keep the directory.
+    leftover = decode_report(attempt.report).leftover
+    if leftover is not None and leftover.is_lost:  # The worker did not have the space to keep the directory.
         return False
-    return directory.is_repaired or not directory.is_lost or attempt.ended_utc - directory.copied_utc > RECENT_S
+    return directory.is_repaired or not directory.is_lost or attempt.ended_utc - directory.snapshotted_utc > RECENT_S
 
 
 def _with_directory(state: ResumeState, directory: UsedDirectory) -> ResumeState:
@@ -289,12 +296,12 @@ def newest_files(attempts: Sequence[Attempt]) -> ReturnedFiles | None:
 
 def origin_line(attempt: Attempt) -> str:
     """Describe what an attempt resumed from, including its number. Empty until its command has started."""
-    return attempt.origin.text.replace(ORIGIN_START, f"attempt {attempt.number}", 1) if attempt.origin else ""
+    return attempt.origin.text.replace(ORIGIN_TEXT_PREFIX, f"attempt {attempt.number}", 1) if attempt.origin else ""
 
 
-def copied_output(attempt: Attempt) -> str:
+def snapshot_output_archive(attempt: Attempt) -> str:
     """Return the archive with an attempt's curves and output tail as of its last snapshot; empty if there is none."""
-    return attempt.copies[-1].output if attempt.copies else ""
+    return attempt.snapshots[-1].output if attempt.snapshots else ""
 
 
 def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
@@ -308,19 +315,19 @@ def earlier_run_s(spec: TaskSpec, attempts: Sequence[Attempt]) -> float:
     return total_s
 
 
-def is_settled(copy: CopyId, attempts: Sequence[Attempt]) -> bool:
+def is_settled(snapshot: SnapshotId, attempts: Sequence[Attempt]) -> bool:
     """Whether the task's row shows definitively if this uploaded snapshot is needed.
 
     A worker uploads a snapshot before reporting it, so a snapshot missing from the row may still be added. That is
     ruled out once the attempt has reported its outcome, or once this snapshot or a newer one is recorded.
     """
     for index, attempt in enumerate(attempts):
-        if attempt.key(copy.task_id).fence != copy.fence:
+        if attempt.key(snapshot.task_id).fence != snapshot.fence:
             continue
         if attempt.outcome is not None and not attempt.is_presumed_lost:
             return True
-        if copy.is_result:  # A lost attempt's success can still decide its task at any later time.
+        if snapshot.is_result:  # A lost attempt's success can still decide its task at any later time.
             return False
-        was_reported = any(own.number >= copy.number for own in attempt.copies)
-        return was_reported or any(later.copies for later in attempts[index + 1 :])
+        was_reported = any(recorded.number >= snapshot.number for recorded in attempt.snapshots)
+        return was_reported or any(later.snapshots for later in attempts[index + 1 :])
     return False

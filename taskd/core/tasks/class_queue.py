@@ -16,35 +16,35 @@ from heapq import heapify, heappop, heappush, nsmallest
 from itertools import chain
 from typing import NamedTuple
 
-from taskd.core.tasks.backlog import TIMED_ID_BYTES, due_of, timed_id_of
+from taskd.core.tasks.backlog import TIMED_ID_BYTES, pack_timed_id, unpack_timed_id
 from taskd.core.tasks.groups import GroupKey
 from taskd.core.tasks.packed_set import PackedSet, take_first
-from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
 Rank = tuple[int, bytes]  # (-priority, timed ID): smaller goes first.
 
-GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale ranks (of removed tasks) than this.
+STALE_RANKS_MIN = 64  # The heap is not rebuilt for fewer stale ranks (of removed tasks) than this.
 
 
-class History(NamedTuple):
+class PlacementHistory(NamedTuple):
     """The node IDs of workers where a task had problems. Each rule expires separately, so each has its own set."""
 
     avoided: frozenset[int]
-    lacking: frozenset[int] = frozenset()
+    missing_prerequisites: frozenset[int] = frozenset()
     paused: frozenset[int] = frozenset()
-    awaited: int = 0  # the node ID of the only worker that it may run on, or 0
+    required_worker: int = 0  # the node ID of the only worker that it may run on, or 0
 
 
 class Restriction(NamedTuple):
     """What the tasks in a side queue share besides their scheduling class. See leader/placement_rules.py."""
 
     group: GroupKey  # a group that is ejected or paused somewhere, or whose memory need is known; or empty
-    history: History | None
+    history: PlacementHistory | None
     ancestor_workers: frozenset[int]  # node IDs of the workers running the tasks' ancestors
     has_estimate: bool = False  # whether the tasks have a memory estimate
-    memory_digits: int = 0  # of `Record.memory_bytes`, so that similar needs share a queue
+    memory_bit_length: int = 0  # of `Record.memory_bytes`, so that similar needs share a queue
 
 
 class ClassQueue:
@@ -67,7 +67,7 @@ class ClassQueue:
     def __init__(self, scheduling_class: SchedulingClass, window: int, restriction: Restriction | None = None) -> None:
         self.scheduling_class = scheduling_class
         self.restriction = restriction  # None unless this is a side queue
-        self.parked_by: Cap | None = None
+        self.parked_by: Blocker | None = None
         self.had_worker = False  # whether a worker that could run its tasks was ever found
         self._window = window
         self._heap: list[Rank] = []
@@ -154,7 +154,7 @@ class ClassQueue:
             return
         del self._head_tasks[timed_id]
         # The stale heap item stays until it reaches the top, or until stale items outnumber the others.
-        if len(self._heap) > GARBAGE_MIN + 2 * len(self._head_tasks):
+        if len(self._heap) > STALE_RANKS_MIN + 2 * len(self._head_tasks):
             self._heap = [rank for rank in self._heap if rank[1] in self._head_tasks]
             heapify(self._heap)
 
@@ -185,19 +185,19 @@ class ClassQueue:
         if first is not None and (self._head_bound is None or (-priority, first) < self._head_bound):
             self._head_bound = (-priority, first)
 
-    def _on_disk_set(self, minus_priority: int) -> PackedSet:
+    def _on_disk_set(self, negated_priority: int) -> PackedSet:
         """Return the set of on-disk timed IDs with this negated priority, creating it if necessary."""
-        packed = self._on_disk.get(minus_priority)
+        packed = self._on_disk.get(negated_priority)
         if packed is None:
-            packed = self._on_disk[minus_priority] = PackedSet(TIMED_ID_BYTES)
+            packed = self._on_disk[negated_priority] = PackedSet(TIMED_ID_BYTES)
         return packed
 
-    def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
+    def mark_loaded(self, spec: TaskSpec, task_id: bytes) -> bool:
         """Stop tracking a task as only on disk, because the caller has loaded it.
 
         Returns whether it was only on disk.
         """
-        timed_id = timed_id_of(spec.submitted_s, task_id)
+        timed_id = pack_timed_id(spec.submitted_s, task_id)
         if self._being_read.pop(timed_id, None) is not None:
             if not self._being_read:
                 self._unspill()
@@ -220,8 +220,8 @@ class ClassQueue:
         if not self._being_read:
             self._unspill()
             return []
-        first, minus_priority = next(iter(self._being_read.items()))
-        self._head_bound = (minus_priority, first)
+        first, negated_priority = next(iter(self._being_read.items()))
+        self._head_bound = (negated_priority, first)
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
@@ -242,8 +242,8 @@ class ClassQueue:
 
     def _first_on_disk(self) -> Rank:
         """Return the rank of the first task that is only on disk. There must be one."""
-        minus_priority = min(self._on_disk)
-        return minus_priority, self._on_disk[minus_priority].first() or b""
+        negated_priority = min(self._on_disk)
+        return negated_priority, self._on_disk[negated_priority].first() or b""
 
     def _first_spilled(self) -> Rank:
         return min(map(rank_of, self._spilled.values()))
@@ -274,13 +274,15 @@ class ClassQueue:
         earlier = {other for other in self._heap if other < rank}
         count = sum(1 for _, timed_id in earlier if timed_id in self._head_tasks)
         count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
-        count += sum(1 for timed_id, minus_priority in self._being_read.items() if (minus_priority, timed_id) < rank)
-        own_minus_priority, own_timed_id = rank
-        for minus_priority, packed in self._on_disk.items():
-            if minus_priority < own_minus_priority:
+        count += sum(
+            1 for timed_id, negated_priority in self._being_read.items() if (negated_priority, timed_id) < rank
+        )
+        target_negated_priority, target_timed_id = rank
+        for negated_priority, packed in self._on_disk.items():
+            if negated_priority < target_negated_priority:
                 count += len(packed)
-            elif minus_priority == own_minus_priority:
-                count += packed.count_below(own_timed_id)
+            elif negated_priority == target_negated_priority:
+                count += packed.count_below(target_timed_id)
         return count
 
     def ready_since_utc(self) -> float | None:
@@ -288,11 +290,11 @@ class ClassQueue:
         times = [task.changed_s for task in chain(self._head_tasks.values(), self._spilled.values())]
         for packed in self._on_disk.values():
             if oldest := packed.first():
-                submitted_utc, _ = due_of(oldest)
+                submitted_utc, _ = unpack_timed_id(oldest)
                 times.append(submitted_utc)
         return min(times, default=None)
 
 
 def rank_of(task: Task) -> Rank:
     """Return a task's sort key in its class queue."""
-    return (-task.spec.priority, timed_id_of(task.spec.submitted_s, task.id))
+    return (-task.spec.priority, pack_timed_id(task.spec.submitted_s, task.id))

@@ -12,7 +12,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.util.formats.sizes import size_bytes
+from taskd.util.formats.sizes import parse_size_bytes
 
 Operator = Literal["=", "!=", ">=", "in", "not in", "has", "lacks"]
 
@@ -24,7 +24,7 @@ SOFTWARE_LABEL = "software."  # Label prefix for each piece of software that a w
 PYTHON_LABEL = "python."  # Label prefix for each Python version that a worker has.
 GPU_MODEL_LABEL = "gpu.model"
 GPU_MEMORY_LABEL = "gpu.memory"
-RANGE_SIGN = ".."  # A worker whose GPUs differ in size has a label such as 24GiB..48GiB.
+RANGE_SEPARATOR = ".."  # A worker whose GPUs differ in size has a label such as 24GiB..48GiB.
 MIXED = "(mixed)"  # The value of a label that differs among a worker's GPUs. It does not satisfy `!=`.
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
@@ -35,7 +35,7 @@ _LABEL_KEY = re.compile(_KEY)
 _ANY_KEY = re.compile(rf"{_KEY}(?:\|{_KEY})+")
 _VERSION = re.compile(r"[0-9]{1,18}(?:\.[0-9]{1,18})*")
 _AT_LEAST = re.compile(rf"({_KEY})\s*>=\s*(.+)")
-_FORMS = "write key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not in a,b, key, or !key"
+_SYNTAX_HINT = "write key=value, key!=value, key>=1.2, key>=40GiB, key in a,b, key not in a,b, key, or !key"
 
 
 class Constraint(Struct, frozen=True):
@@ -72,34 +72,34 @@ def parse(text: str) -> Constraint:
     if _ANY_KEY.fullmatch(stripped):
         return Constraint(stripped, "has")
     if at_least := _AT_LEAST.fullmatch(stripped):
-        key, least = at_least.groups()
-        if not _version_numbers(least) and _size(least) is None:
-            raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
-        return Constraint(key, ">=", (least,))
-    found = _CONSTRAINT.fullmatch(stripped)
-    if found is None or _negates_comparison(found):
-        raise ValueError(f"{text!r} is not a constraint: {_FORMS}")
-    key = found["key"]
-    if found["sign"]:
-        value = found["value"].strip()
+        key, minimum = at_least.groups()
+        if not _version_numbers(minimum) and _parse_size(minimum) is None:
+            raise ValueError(f"{text!r} is not a constraint: {_SYNTAX_HINT}")
+        return Constraint(key, ">=", (minimum,))
+    match = _CONSTRAINT.fullmatch(stripped)
+    if match is None or _negates_comparison(match):
+        raise ValueError(f"{text!r} is not a constraint: {_SYNTAX_HINT}")
+    key = match["key"]
+    if match["sign"]:
+        value = match["value"].strip()
         if not value:
-            raise ValueError(f"the constraint {text!r} has no value: {_FORMS}")
-        return Constraint(key, "!=" if found["sign"] == "!=" else "=", (value,))
-    if found["word"]:
-        return Constraint(key, "in" if found["word"] == "in" else "not in", _parse_values(text, found["list"] or ""))
-    return Constraint(key, "lacks" if found["lacks"] else "has")
+            raise ValueError(f"the constraint {text!r} has no value: {_SYNTAX_HINT}")
+        return Constraint(key, "!=" if match["sign"] == "!=" else "=", (value,))
+    if match["word"]:
+        return Constraint(key, "in" if match["word"] == "in" else "not in", _parse_values(text, match["list"] or ""))
+    return Constraint(key, "lacks" if match["lacks"] else "has")
 
 
-def _negates_comparison(found: re.Match[str]) -> bool:
+def _negates_comparison(match: re.Match[str]) -> bool:
     """Whether a constraint is like "!os=linux". Only a bare key may follow "!"."""
-    has_operator = found["sign"] or found["word"]
-    return bool(found["lacks"] and has_operator)
+    has_operator = match["sign"] or match["word"]
+    return bool(match["lacks"] and has_operator)
 
 
-def parse_new(text: str) -> Constraint:
+def parse_submitted(text: str) -> Constraint:
     """Like `parse`, but also raise ValueError if GPU memory is compared with anything but a size."""
     constraint = parse(text)
-    if constraint.key == GPU_MEMORY_LABEL and any(_size_range(value) is None for value in constraint.values):
+    if constraint.key == GPU_MEMORY_LABEL and any(_parse_size_range(value) is None for value in constraint.values):
         raise ValueError(f"{text!r} needs a size with a unit, as in '{GPU_MEMORY_LABEL}>=40GiB'")
     return constraint
 
@@ -107,7 +107,7 @@ def parse_new(text: str) -> Constraint:
 def _parse_values(text: str, listed: str) -> tuple[str, ...]:
     values = tuple(sorted({value.strip() for value in listed.split(",")}))
     if "" in values:
-        raise ValueError(f"the constraint {text!r} has an empty value: {_FORMS}")
+        raise ValueError(f"the constraint {text!r} has an empty value: {_SYNTAX_HINT}")
     if len(values) > VALUES_MAX:
         raise ValueError(f"the constraint {text!r} lists {len(values)} values; {VALUES_MAX} are allowed")
     return values
@@ -123,7 +123,7 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
             return value is None
         case ">=":
             return value is not None and _is_at_least(value, constraint.values[0])
-        case _ if constraint.key == GPU_MEMORY_LABEL and (sizes := _size_range(value or "")):
+        case _ if constraint.key == GPU_MEMORY_LABEL and (sizes := _parse_size_range(value or "")):
             return _matches_sizes(constraint, sizes)  # Other labels may only look like sizes, such as model=7b.
         case "!=" | "not in":
             return value not in (*constraint.values, MIXED)
@@ -136,16 +136,16 @@ def mixes_size_and_number(constraint: Constraint, labels: Mapping[str, str]) -> 
     if constraint.op != ">=":
         return False
     sides = (labels.get(constraint.key, ""), constraint.values[0])
-    return any(map(_size_range, sides)) and any(map(_version_numbers, sides))
+    return any(map(_parse_size_range, sides)) and any(map(_version_numbers, sides))
 
 
-def _is_at_least(value: str, least: str) -> bool:
+def _is_at_least(value: str, minimum: str) -> bool:
     """Whether a label value is at least `minimum`, compared as sizes if `minimum` has a unit, else as versions."""
-    least_bytes = _size(least)
-    if least_bytes is None:
-        return _version_numbers(value) >= _version_numbers(least)
-    sizes = _size_range(value)
-    return sizes is not None and sizes.start >= least_bytes
+    minimum_bytes = _parse_size(minimum)
+    if minimum_bytes is None:
+        return _version_numbers(value) >= _version_numbers(minimum)
+    sizes = _parse_size_range(value)
+    return sizes is not None and sizes.start >= minimum_bytes
 
 
 def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
@@ -153,28 +153,28 @@ def _matches_sizes(constraint: Constraint, sizes: range) -> bool:
 
     Equality needs exactly this range. Inequality needs each requested size to start outside the range.
     """
-    named = [found for found in map(_size_range, constraint.values) if found is not None]
+    requested = [size_range for size_range in map(_parse_size_range, constraint.values) if size_range is not None]
     if constraint.op in ("=", "in"):
-        return sizes in named
-    return not any(other.start in sizes for other in named)
+        return sizes in requested
+    return not any(other.start in sizes for other in requested)
 
 
-def _size_range(value: str) -> range | None:
+def _parse_size_range(value: str) -> range | None:
     """Parse a size or a range of sizes into a range of bytes. Returns None for any other text."""
-    first, _, last = value.partition(RANGE_SIGN)
-    least = _size(first)
-    most = _size(last or first)
-    if least is None or most is None:
+    first, _, last = value.partition(RANGE_SEPARATOR)
+    low = _parse_size(first)
+    high = _parse_size(last or first)
+    if low is None or high is None:
         return None
-    return range(least, most + 1)
+    return range(low, high + 1)
 
 
-def _size(text: str) -> int | None:
+def _parse_size(text: str) -> int | None:
     """Parse a number with a unit into bytes. Returns None for any other text."""
     if not text[:1].isdecimal() or not text[-1].isalpha():
         return None
     try:
-        return size_bytes(text)
+        return parse_size_bytes(text)
     except ValueError:
         return None
 

@@ -14,7 +14,7 @@ from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # Empty queues are pruned only once there are this many queues.
 
-OfQueue = list[int]  # One queue's task counts, indexed by state.
+StateCounts = list[int]  # One queue's task counts, indexed by state.
 
 TEXT_OVERHEAD_BYTES = 120  # Python's overhead for a string key and a number in a dict, excluding the characters.
 
@@ -34,31 +34,31 @@ class Counts:
         self._owners: dict[str, int] = {}  # the number of tasks of each owner; never zero
         self._classes_by_owner: dict[str, set[SchedulingClassKey]] = {}
         self._weights: Counter[str] = Counter()  # the total weight of each owner's scheduling classes
-        self._queues: dict[str, OfQueue] = {}
+        self._queues: dict[str, StateCounts] = {}
         self._queues_max = QUEUES_KEPT
 
-    def add(self, state: TaskState, spec: TaskSpec, number: int = 1) -> None:
+    def add(self, state: TaskState, spec: TaskSpec, delta: int = 1) -> None:
         """Add `delta` tasks of one scheduling class. A negative delta removes tasks."""
-        self.of(spec.queue)[state] += number
-        self.total += number
+        self.of_queue(spec.queue)[state] += delta
+        self.total += delta
         owner = spec.owner
         key = class_key(spec)
         before = self.scheduling_classes.get(key, 0)
-        self.scheduling_classes[key] = before + number
-        self._owners[owner] = self._owners.get(owner, 0) + number
+        self.scheduling_classes[key] = before + delta
+        self._owners[owner] = self._owners.get(owner, 0) + delta
         if spec.array is not None:
-            self.arrays[owner] += number
-            self.items_bytes[owner] += number * items_bytes_of(spec)
+            self.arrays[owner] += delta
+            self.items_bytes[owner] += delta * items_bytes_of(spec)
         if spec.parent:
-            self._add_children((owner, spec.parent), number)
+            self._add_children((owner, spec.parent), delta)
         if not before:
             self._classes_by_owner.setdefault(owner, set()).add(key)
             self._add_weight(owner, weight_of(key))
-        if not before + number:
-            self._forget_class(owner, key)
+        if not before + delta:
+            self._remove_class(owner, key)
 
-    def _add_children(self, parent: tuple[str, bytes], number: int) -> None:
-        self.children[parent] = self.children.get(parent, 0) + number
+    def _add_children(self, parent: tuple[str, bytes], delta: int) -> None:
+        self.children[parent] = self.children.get(parent, 0) + delta
         if not self.children[parent]:
             del self.children[parent]
 
@@ -66,7 +66,7 @@ class Counts:
         self.weight += weight
         self._weights[owner] += weight
 
-    def _forget_class(self, owner: str, key: SchedulingClassKey) -> None:
+    def _remove_class(self, owner: str, key: SchedulingClassKey) -> None:
         """Remove a scheduling class that has no tasks left, and its owner if that was the owner's last class."""
         self._add_weight(owner, -weight_of(key))
         del self.scheduling_classes[key]
@@ -90,15 +90,15 @@ class Counts:
         """Return the total weight of this owner's scheduling classes."""
         return self._weights[owner]
 
-    def of(self, queue: str) -> OfQueue:
+    def of_queue(self, queue: str) -> StateCounts:
         """Return a queue's counts by state. Callers update the list in place when a task changes state."""
-        found = self._queues.get(queue)
-        if found is None:
+        state_counts = self._queues.get(queue)
+        if state_counts is None:
             if len(self._queues) >= self._queues_max:  # Prune empty queues.
                 self._queues = {name: counts for name, counts in self._queues.items() if any(counts)}
                 self._queues_max = max(QUEUES_KEPT, 2 * len(self._queues))
-            found = self._queues[queue] = [0] * (max(TaskState) + 1)
-        return found
+            state_counts = self._queues[queue] = [0] * (max(TaskState) + 1)
+        return state_counts
 
     def as_dict(self) -> dict[tuple[str, str], int]:
         """Return the nonzero counts by (state, queue). Arrays are excluded, because their tasks are counted."""
@@ -106,7 +106,7 @@ class Counts:
         for queue, counts in self._queues.items():
             for state, count in enumerate(counts):
                 if count and state != TaskState.OPEN:
-                    result[TaskState(state).word, queue] += count
+                    result[TaskState(state).display_name, queue] += count
         return dict(result)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from taskd.protocol.messages import AttemptProgress
 
 
-def owners_at_bound(deliveries: Iterable[tuple[str, AttemptProgress | None]], slots: int) -> set[str]:
+def owners_at_delivery_limit(deliveries: Iterable[tuple[str, AttemptProgress | None]], slots: int) -> set[str]:
     """Return the owners who may not start another `fetch` task on a worker, because their results are piling up.
 
     That is the case if an owner has more deliveries than the worker has slots, or if one of them is waiting for space

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import count_of
+from taskd.core.tasks.arrays import array_size
 from taskd.core.tasks.counts import items_bytes_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
@@ -25,7 +25,7 @@ class Demand(Struct, frozen=True):
     scheduling_classes: frozenset[SchedulingClassKey] = frozenset()
     arrays: int = 0
     items_bytes: int = 0
-    job_entries: int = 0  # tasks in Slurm job arrays; each takes a job number
+    job_array_tasks: int = 0  # tasks in Slurm job arrays; each takes a job number
 
     def __add__(self, other: Demand) -> Demand:
         return Demand(
@@ -34,7 +34,7 @@ class Demand(Struct, frozen=True):
             self.scheduling_classes | other.scheduling_classes,
             self.arrays + other.arrays,
             self.items_bytes + other.items_bytes,
-            self.job_entries + other.job_entries,
+            self.job_array_tasks + other.job_array_tasks,
         )
 
     def without(self, part: Demand) -> Demand:
@@ -47,7 +47,7 @@ class Demand(Struct, frozen=True):
             self.scheduling_classes,
             self.arrays - part.arrays,
             self.items_bytes - part.items_bytes,
-            self.job_entries - part.job_entries,
+            self.job_array_tasks - part.job_array_tasks,
         )
 
 
@@ -58,5 +58,5 @@ def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
     if not arrays:
         return Demand(owner, len(specs), scheduling_classes)
     job_arrays = [spec.array for spec in arrays if spec.software == SLURM_JOB]
-    job_entries = sum(count_of(array) for array in job_arrays if array is not None)
-    return Demand(owner, len(specs), scheduling_classes, len(arrays), sum(map(items_bytes_of, arrays)), job_entries)
+    job_array_tasks = sum(array_size(array) for array in job_arrays if array is not None)
+    return Demand(owner, len(specs), scheduling_classes, len(arrays), sum(map(items_bytes_of, arrays)), job_array_tasks)

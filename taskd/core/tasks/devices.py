@@ -10,10 +10,10 @@ import re
 from collections.abc import Mapping
 from math import ceil
 
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec
+from taskd.core.tasks.spec import MILLI_PER_UNIT, TaskSpec
 from taskd.protocol.messages import DeviceNames
 
-WHOLE_DEVICE = THOUSANDTHS_PER_UNIT
+WHOLE_DEVICE = MILLI_PER_UNIT
 
 
 class DeviceLoads:
@@ -32,7 +32,7 @@ class DeviceLoads:
             used = self.used.get(resource, {})
             for name in names:
                 if name in used:
-                    used[name] += sign * share_of(amounts.get(resource, 0))
+                    used[name] += sign * per_device_share(amounts.get(resource, 0))
 
     def pick(self, amounts: Mapping[str, int]) -> DeviceNames | None:
         """Choose devices for a task, or return None if it does not fit.
@@ -44,7 +44,7 @@ class DeviceLoads:
             amount = amounts.get(resource, 0)
             if not amount:
                 continue
-            fitting = [name for name in used if used[name] + share_of(amount) <= WHOLE_DEVICE]
+            fitting = [name for name in used if used[name] + per_device_share(amount) <= WHOLE_DEVICE]
             if len(fitting) < _device_count(amount):
                 return None
             fitting.sort(key=used.__getitem__, reverse=True)
@@ -58,23 +58,23 @@ class DeviceLoads:
         count = _device_count(amount)
         emptiest = sorted(self.used[resource].values())[:count]
         missing_devices = count - len(emptiest)
-        excess = sum(max(0, used + share_of(amount) - WHOLE_DEVICE) for used in emptiest)
-        return excess + missing_devices * share_of(amount)
+        excess = sum(max(0, used + per_device_share(amount) - WHOLE_DEVICE) for used in emptiest)
+        return excess + missing_devices * per_device_share(amount)
 
 
-def share_of(amount: int) -> int:
+def per_device_share(amount: int) -> int:
     """Return how much of each of its devices a task that requests `amount` takes."""
     return min(amount, WHOLE_DEVICE)
 
 
-def variable_of(resource: str) -> str:
+def device_variable_name(resource: str) -> str:
     """Return the environment variable that lists an attempt's devices for this resource, comma-separated."""
     return "TASKD_RESOURCE_" + re.sub(r"\W", "_", resource).upper()
 
 
 def devices_of(spec: TaskSpec) -> DeviceNames:
     """Return the devices that the worker recorded in an attempt's environment."""
-    listed = {resource: spec.env.get(variable_of(resource)) for resource in spec.resources}
+    listed = {resource: spec.env.get(device_variable_name(resource)) for resource in spec.resources}
     return {resource: tuple(names.split(",")) for resource, names in listed.items() if names}
 
 

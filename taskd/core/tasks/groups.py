@@ -12,8 +12,8 @@ FAILURE_THRESHOLD = 3  # consecutive failures
 
 def group_of(task_id: bytes, spec: TaskSpec) -> GroupKey:
     """Return the key of a task's group. It equals `task_id` if no other task can belong to the group."""
-    if spec.entry is not None:
-        return spec.entry.array
+    if spec.array_task is not None:
+        return spec.array_task.array
     if spec.type in ("command", NOTIFY):
         return task_id
     function = spec.name if spec.type == "python" else ""

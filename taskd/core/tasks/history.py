@@ -13,14 +13,14 @@ from taskd.protocol.messages import CommitId, Term
 
 HISTORY_S = 365 * 86_400.0
 HISTORY_ROWS_MAX = 100_000  # per owner
-NOTABLE_RUN_S = 60.0
+RETAINED_RUN_S = 60.0
 # Values of `TaskRow.notability`. If an owner has too many retained tasks, those with files take precedence.
-ORDINARY = 0
+NOT_RETAINED = 0
 WITHOUT_FILES = 1
 HAS_FILES = 2
 
 
-class NotableRow(Struct, frozen=True, array_like=True, gc=False):
+class RetainedRow(Struct, frozen=True, array_like=True, gc=False):
     """The TaskRow columns that determine how long a task is retained."""
 
     id: bytes
@@ -36,31 +36,31 @@ class NotableRow(Struct, frozen=True, array_like=True, gc=False):
         return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
 
-def notability_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
+def retention_mark_of(spec: TaskSpec, record: Record, finished_s: float) -> int:
     """Return HAS_FILES, WITHOUT_FILES or NOT_RETAINED for a task that finished at the UTC time `finished_s`.
 
     Only commands and arrays are retained: for producing files, running long, or having a name to fetch files by.
     """
     if spec.is_from_schedule:
-        return ORDINARY
+        return NOT_RETAINED
     if spec.array is not None:
         run_s = finished_s - max(spec.submitted_s, spec.not_before_utc)
     elif spec.type != "command":
-        return ORDINARY
+        return NOT_RETAINED
     elif any(_has_files(spec, attempt) for attempt in record.attempts):
         return HAS_FILES
     else:
         run_s = sum(attempt.ended_utc - attempt.started_utc for attempt in record.attempts if attempt.started_utc)
     # If this task were purged, `taskd fetch NAME` would silently get the files of an older task with that name.
     is_fetched_by_name = bool(spec.name) and spec.returns_files
-    return WITHOUT_FILES if run_s >= NOTABLE_RUN_S or is_fetched_by_name else ORDINARY
+    return WITHOUT_FILES if run_s >= RETAINED_RUN_S or is_fetched_by_name else NOT_RETAINED
 
 
 def _has_files(spec: TaskSpec, attempt: Attempt) -> bool:
     """Whether an attempt returned or left files, or may have repaired another task's files."""
     report = decode_report(attempt.report)
     if spec.exec_of is not None and spec.exec_of.fence:
-        return not report.has_changed_no_file
+        return not report.has_no_file_changes
     has_returned = report.files is not None and report.files.count > 0
-    has_left = report.left is not None and report.left.count > 0
-    return has_returned or has_left or bool(attempt.copies)
+    has_leftover = report.leftover is not None and report.leftover.count > 0
+    return has_returned or has_leftover or bool(attempt.snapshots)

@@ -20,7 +20,7 @@ class PackedSet:
         self._width = width
         self._chunk_bytes = CHUNK_ELEMENTS * width
         self._chunks: list[bytearray] = []  # no chunk is empty
-        self._firsts: list[bytes] = []  # the first element of each chunk
+        self._first_elements: list[bytes] = []  # the first element of each chunk
         self._count = 0
 
     def __len__(self) -> int:
@@ -29,9 +29,9 @@ class PackedSet:
     def __contains__(self, element: bytes) -> bool:
         if not self._chunks:
             return False
-        chunk = self._chunks[self._chunk_of(element)]
-        at = self._offset_in(chunk, element)
-        return chunk[at : at + self._width] == element
+        chunk = self._chunks[self._chunk_index(element)]
+        offset = self._offset_in(chunk, element)
+        return chunk[offset : offset + self._width] == element
 
     def add(self, element: bytes) -> None:
         """Add an element, unless it is already present."""
@@ -40,24 +40,24 @@ class PackedSet:
         if not chunks or element > chunks[-1][-width:]:
             if not chunks or len(chunks[-1]) >= self._chunk_bytes:
                 chunks.append(bytearray())
-                self._firsts.append(element)
+                self._first_elements.append(element)
             chunks[-1] += element
             self._count += 1
             return
-        index = self._chunk_of(element)
+        index = self._chunk_index(element)
         chunk = chunks[index]
-        at = self._offset_in(chunk, element)
-        if chunk[at : at + width] == element:
+        offset = self._offset_in(chunk, element)
+        if chunk[offset : offset + width] == element:
             return
-        chunk[at:at] = element
+        chunk[offset:offset] = element
         self._count += 1
-        if at == 0:
-            self._firsts[index] = element
+        if offset == 0:
+            self._first_elements[index] = element
         if len(chunk) > 2 * self._chunk_bytes:
             rest = chunk[self._chunk_bytes :]
             del chunk[self._chunk_bytes :]
             chunks.insert(index + 1, rest)
-            self._firsts.insert(index + 1, bytes(rest[:width]))
+            self._first_elements.insert(index + 1, bytes(rest[:width]))
 
     def extend(self, elements: bytes) -> None:
         """Add many elements. This is fast if they ascend and come after all existing elements."""
@@ -72,7 +72,7 @@ class PackedSet:
         while start < len(elements):
             if not chunks or len(chunks[-1]) >= self._chunk_bytes:
                 chunks.append(bytearray())
-                self._firsts.append(elements[start : start + width])
+                self._first_elements.append(elements[start : start + width])
             end = start + self._chunk_bytes - len(chunks[-1])
             chunks[-1] += elements[start:end]
             start = end
@@ -91,26 +91,26 @@ class PackedSet:
         """Remove an element. Returns whether it was present."""
         if not self._chunks:
             return False
-        index = self._chunk_of(element)
+        index = self._chunk_index(element)
         chunk = self._chunks[index]
-        at = self._offset_in(chunk, element)
-        if chunk[at : at + self._width] != element:
+        offset = self._offset_in(chunk, element)
+        if chunk[offset : offset + self._width] != element:
             return False
-        del chunk[at : at + self._width]
+        del chunk[offset : offset + self._width]
         self._count -= 1
         self._update_after_removal(index)
         return True
 
     def first(self) -> bytes | None:
         """Return the smallest element, or None if the set is empty."""
-        return self._firsts[0] if self._firsts else None
+        return self._first_elements[0] if self._first_elements else None
 
     def starting_with(self, prefix: bytes, count: int, after: bytes = b"") -> list[bytes]:
         """Return up to `count` of the smallest elements with this prefix, starting above `after` if it is given."""
         width = self._width
         low = after or prefix.ljust(width, b"\0")
         found: list[bytes] = []
-        index = self._chunk_of(low)
+        index = self._chunk_index(low)
         start = self._offset_in(self._chunks[index], low) if self._chunks else 0
         for chunk in self._chunks[index:]:
             for offset in range(start, len(chunk), width):
@@ -138,7 +138,7 @@ class PackedSet:
     def count_below(self, element: bytes) -> int:
         if not self._chunks:
             return 0
-        index = self._chunk_of(element)
+        index = self._chunk_index(element)
         before = sum(map(len, self._chunks[:index]))
         return (before + self._offset_in(self._chunks[index], element)) // self._width
 
@@ -146,13 +146,13 @@ class PackedSet:
         """Update `_first_elements` after a removal from this chunk, or drop the chunk if it is empty."""
         chunk = self._chunks[index]
         if chunk:
-            self._firsts[index] = bytes(chunk[: self._width])
+            self._first_elements[index] = bytes(chunk[: self._width])
         else:
-            del self._chunks[index], self._firsts[index]
+            del self._chunks[index], self._first_elements[index]
 
-    def _chunk_of(self, element: bytes) -> int:
+    def _chunk_index(self, element: bytes) -> int:
         """Return the index of the chunk that contains, or would contain, an element."""
-        return max(0, bisect_right(self._firsts, element) - 1)
+        return max(0, bisect_right(self._first_elements, element) - 1)
 
     def _offset_in(self, chunk: bytearray, element: bytes) -> int:
         """Return an element's byte offset in a chunk, or the offset at which it would be inserted."""

@@ -16,7 +16,7 @@ class QueueSettings(Struct, frozen=True, omit_defaults=True):
     rate: float | None = None  # maximum tasks dispatched per second; None: no limit
 
     @property
-    def may_stop_tasks(self) -> bool:
+    def can_block_tasks(self) -> bool:
         return self.paused or self.max_concurrent is not None or self.rate is not None
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from taskd.core.tasks.class_queue import ClassQueue, Restriction, rank_of
-from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass, SchedulingClassKey, class_key
+from taskd.core.tasks.scheduling_class import NO_WORKER, Blocker, SchedulingClass, SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
@@ -21,7 +21,7 @@ PAGE_TASKS = 1024  # Maximum tasks per read. Loading them blocks the event loop 
 # Classes without waiting tasks (and their mean durations) are pruned only once there are this many classes.
 CLASSES_KEPT = 1024
 WINDOW_MIN = 64  # The minimum window: in-memory tasks per class queue.
-CLASS_QUEUES_USUAL = 16
+CLASS_QUEUES_TYPICAL = 16
 # When side queues reach these limits, a task stays in its class queue and blocks the tasks after it.
 SIDE_QUEUES_MAX = 256
 SIDE_TASKS_MAX = 20_000  # Across all side queues: enough for the unfinished tasks of two large arrays.
@@ -43,9 +43,9 @@ class ReadyQueue:
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
         self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
-        self.kept_until_utc: float | None = None  # until then, tasks that must not run twice are held back
+        self.held_until_utc: float | None = None  # until then, tasks that must not run twice are held back
         # Parked class queues, by the queue or limit that blocks them.
-        self.parked: dict[Cap, dict[ClassQueue, None]] = {}
+        self.parked: dict[Blocker, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
         # always prefetched at all workers. So beyond this load they only go to workers where it left a slot free.
         self.prefetch_load_max = inf
@@ -65,7 +65,7 @@ class ReadyQueue:
         scheduling_class = self._scheduling_classes.get(key)
         if scheduling_class is None:
             if len(self._scheduling_classes) >= self._classes_max:  # Prune classes without waiting tasks.
-                in_use = self.waiting()
+                in_use = self.waiting_counts()
                 self._class_queues = {
                     scheduling_class: class_queue
                     for scheduling_class, class_queue in self._class_queues.items()
@@ -84,7 +84,7 @@ class ReadyQueue:
     @property
     def _class_window(self) -> int:
         """The window per class queue. It shrinks as queues are added, to keep the total in memory roughly constant."""
-        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // CLASS_QUEUES_USUAL)))
+        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // CLASS_QUEUES_TYPICAL)))
 
     def push(self, task: Task) -> None:
         # A class that was empty for a long time may have been pruned, in which case it is rebuilt from the spec.
@@ -182,11 +182,11 @@ class ReadyQueue:
         self.to_evict.update((class_queue, None) for class_queue in to_evict if class_queue.has_spilled)
         return evicted
 
-    def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
+    def mark_loaded(self, spec: TaskSpec, task_id: bytes) -> bool:
         """Stop counting a task as only on disk, because it is loaded. Returns whether the task was only on disk."""
         scheduling_class = self.class_of(spec)
         class_queue = self._class_queues[scheduling_class]
-        if not class_queue.load_back(spec, task_id):
+        if not class_queue.mark_loaded(spec, task_id):
             return False
         self._update_sets(class_queue)
         return True
@@ -211,11 +211,11 @@ class ReadyQueue:
         """Add a page read from disk to its queue, and return the tasks that were still needed."""
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
-        came = class_queue.on_page_read(page, tasks)
+        needed = class_queue.on_page_read(page, tasks)
         self._update_sets(class_queue)
-        return came
+        return needed
 
-    def oldest_utc(self) -> dict[str, float]:
+    def ready_since_by_queue(self) -> dict[str, float]:
         """Return, for each queue, the UTC time at which its longest-waiting task became ready."""
         oldest: dict[str, float] = {}
         for class_queue in self.class_queues():
@@ -226,7 +226,7 @@ class ReadyQueue:
 
     # -- Capacity ------------------------------------------------------------------------------------------------------
 
-    def found_no_room(self, class_queue: ClassQueue, limit: float) -> None:
+    def mark_stuck(self, class_queue: ClassQueue, limit: float) -> None:
         """Mark a class queue as stuck, because no worker can take its tasks without exceeding the load `limit`.
 
         Prefetching by other classes is restricted to the same load, so that they cannot starve this queue.
@@ -237,19 +237,19 @@ class ReadyQueue:
             del self.fresh[class_queue]
             self.stuck[class_queue] = None
 
-    def park(self, class_queue: ClassQueue, cap: Cap) -> None:
+    def park(self, class_queue: ClassQueue, blocker: Blocker) -> None:
         """Skip a class queue until `blocker` (a queue, a limit or NO_WORKER) lets its tasks start again."""
         self.fresh.pop(class_queue, None)
         self.stuck.pop(class_queue, None)
-        class_queue.parked_by = cap
-        self.parked.setdefault(cap, {})[class_queue] = None
+        class_queue.parked_by = blocker
+        self.parked.setdefault(blocker, {})[class_queue] = None
 
-    def unpark(self, caps: Iterable[Cap]) -> None:
+    def unpark(self, blockers: Iterable[Blocker]) -> None:
         """Unpark the class queues parked by these blockers, because their tasks may now be able to start."""
         if not self.parked:
             return
-        for cap in caps:
-            for class_queue in self.parked.pop(cap, ()):
+        for blocker in blockers:
+            for class_queue in self.parked.pop(blocker, ()):
                 class_queue.parked_by = None
                 self._update_sets(class_queue)
 
@@ -262,9 +262,9 @@ class ReadyQueue:
             class_queue.parked_by = None
             self._update_sets(class_queue)
 
-    def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
+    def is_held_back(self, scheduling_class: SchedulingClass) -> bool:
         """Whether tasks of this class are held back, because they may have run already and must not run twice."""
-        return self.kept_until_utc is not None and scheduling_class.runs_once
+        return self.held_until_utc is not None and scheduling_class.runs_once
 
     def mark_fresh(self, scheduling_class: SchedulingClass) -> None:
         """Let the tasks of this class try all workers again, if they are stuck."""
@@ -294,7 +294,7 @@ class ReadyQueue:
                 count += len(class_queue) if precedence else class_queue.count_before(rank)
         return count
 
-    def first(self, scheduling_class: SchedulingClass) -> bytes:
+    def first_task_id(self, scheduling_class: SchedulingClass) -> bytes:
         """Return the ID of this scheduling class's first task; empty if none is in memory."""
         task = self.first_task(scheduling_class)
         return task.id if task is not None else b""
@@ -305,7 +305,7 @@ class ReadyQueue:
         class_queues.append(self._class_queues[scheduling_class])
         return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)
 
-    def waiting(self) -> dict[SchedulingClass, int]:
+    def waiting_counts(self) -> dict[SchedulingClass, int]:
         """Count the waiting tasks by scheduling class. Takes time linear in the number of classes."""
         counts = {
             scheduling_class: count

@@ -22,7 +22,7 @@ def is_failure(outcome: Outcome | None) -> bool:
     return outcome is not None and outcome not in _UNCOUNTED
 
 
-def failures(record: Record) -> int:
+def count_failures(record: Record) -> int:
     """Count the attempts that count against `retries`."""
     return sum(1 for attempt in without_duplicates(record) if is_failure(attempt.outcome))
 
@@ -37,7 +37,7 @@ def without_duplicates(record: Record) -> list[Attempt]:
     return kept
 
 
-def forgives_unavailable(spec: TaskSpec, record: Record, now_utc: float) -> bool:
+def is_unavailable_retry_free(spec: TaskSpec, record: Record, now_utc: float) -> bool:
     """Whether this task may run again after an HTTP 503 without using a retry. This holds only for a limited time."""
     return spec.on_lost != "fail" and _unavailable_for_s(record, now_utc) < UNAVAILABLE_S_MAX
 
@@ -48,8 +48,8 @@ def unavailable_delay_s(record: Record, now_utc: float) -> float:
     A longer `Retry-After` wins, capped at the remainder of UNAVAILABLE_S_MAX.
     """
     elapsed_s = _unavailable_for_s(record, now_utc)
-    wanted_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
-    delay_s = max(wanted_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
+    retry_after_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
+    delay_s = max(retry_after_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
     return min(delay_s, UNAVAILABLE_S_MAX - elapsed_s)
 
 
@@ -65,21 +65,21 @@ def is_lost_too_often(record: Record, crash_limit: int) -> bool:
     """Whether the task is probably crashing its workers. Each long run resets the count for `crash_limit`."""
     attempts = without_duplicates(record)
     since_long_run = list(takewhile(lambda attempt: not attempt.has_run_long, reversed(attempts)))
-    return losses(since_long_run) >= crash_limit or losses(attempts) >= max(crash_limit, LOSSES_MAX)
+    return count_losses(since_long_run) >= crash_limit or count_losses(attempts) >= max(crash_limit, LOSSES_MAX)
 
 
-def losses(attempts: Sequence[Attempt]) -> int:
+def count_losses(attempts: Sequence[Attempt]) -> int:
     """Count the lost attempts that are evidence that the task crashes its workers.
 
     An attempt that had started counts fully. One that had not counts a tenth: it was probably only waiting, but may
     have crashed the worker before its start was reported. An attempt abandoned in favor of another does not count.
     """
     lost = [attempt for attempt in attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
-    begun = sum(1 for attempt in lost if attempt.started_utc)
-    return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS
+    started = sum(1 for attempt in lost if attempt.started_utc)
+    return started + (len(lost) - started) // UNSTARTED_PER_LOSS
 
 
-def delay_s(backoff: Backoff, failure_count: int, random: Random) -> float:
+def backoff_delay_s(backoff: Backoff, failure_count: int, random: Random) -> float:
     """Return the delay after failure number `failure_count` (1-based): capped exponential backoff with jitter.
 
     The jitter keeps tasks that failed together from retrying together.

@@ -43,23 +43,24 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     missed: Literal["last", "none"] = "last"
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
-    ran_utc: float = msgspec.field(default=0.0, name="ran_s")  # the time of the last run before `since_utc`
+    last_run_utc: float = msgspec.field(default=0.0, name="ran_s")  # the time of the last run before `since_utc`
     origin: Role = "scheduler"  # the least trusted origin of all requests that changed it
     access: Access | None = None
-    paused_because: str = ""  # why the leader paused the schedule; otherwise empty
+    # Why the leader paused the schedule; otherwise empty.
+    paused_reason: str = msgspec.field(default="", name="paused_because")
 
-    def is_in_future(self, dealt_utc: float, now_utc: float) -> bool:
+    def is_in_future(self, handled_utc: float, now_utc: float) -> bool:
         """Whether the schedule cannot run because a clock was ahead.
 
         `handled_utc` is the time of the last run that was started or skipped.
         """
-        return max(self.since_utc, dealt_utc) > now_utc + CLOCK_SLACK_S
+        return max(self.since_utc, handled_utc) > now_utc + CLOCK_SLACK_S
 
-    def next_after(self, moment_utc: float, find: NextAfter) -> float | None:
+    def next_after(self, after_utc: float, next_cron_time: NextAfter) -> float | None:
         """Return the time of the first run after `after_utc`, or None if there is none."""
         if self.cron:
-            return find(self.cron, self.zone, moment_utc)
-        return self.since_utc + (int(moment_utc - self.since_utc) // self.every_s + 1) * float(self.every_s)
+            return next_cron_time(self.cron, self.zone, after_utc)
+        return self.since_utc + (int(after_utc - self.since_utc) // self.every_s + 1) * float(self.every_s)
 
 
 class ScheduledRun(Struct, frozen=True):

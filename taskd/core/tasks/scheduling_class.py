@@ -6,12 +6,12 @@ Placement checks them once for all tasks of a class.
 from __future__ import annotations
 
 from taskd.core.tasks.constraints import Constraint, parse
+from taskd.core.tasks.privilege_guards import task_kinds
 from taskd.core.tasks.slots import needs_own_process
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
-from taskd.core.tasks.worker_refusals import kinds_of
 
-Cap = tuple[str, str]  # ("queue", "rate", "limit" or "user", name): see leader/policy.py
-NO_WORKER: Cap = ("worker", "")  # Blocks the scheduling classes that no known worker could run.
+Blocker = tuple[str, str]  # ("queue", "rate", "limit" or "user", name): see leader/policy.py
+NO_WORKER: Blocker = ("worker", "")  # Blocks the scheduling classes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
 Needs = tuple[tuple[str, int], ...]
 # Owner, limits, type, queue, constraints, resources, and other requirements.
@@ -28,19 +28,19 @@ WEIGHT_CHARS = 256
 def class_key(spec: TaskSpec) -> SchedulingClassKey:
     """Return a key that is equal for all tasks of one scheduling class."""
     runs_once = spec.on_lost == "fail"
-    is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
+    runs_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
     has_rules = spec.resources or spec.constraints or spec.limits or spec.parent or spec.deadline_utc
     has_files = spec.files is not None and (spec.resumes or spec.returns_files)
     is_exec = spec.exec_of is not None
-    is_special = has_rules or runs_once or is_alone or has_files or is_exec
+    is_special = has_rules or runs_once or runs_alone or has_files or is_exec
     if not is_special and spec.origin == "scheduler":
         # Fast path: most tasks have no special requirements.
         return (spec.owner, (), spec.type, spec.queue, (), (), ())
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    by_files = (spec.resumes and spec.may_start_again, spec.returns_files)
-    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone, bool(spec.deadline_utc), by_files)
-    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (*others, is_exec))
+    file_flags = (spec.resumes and spec.is_restartable, spec.returns_files)
+    flags = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, runs_alone, bool(spec.deadline_utc), file_flags)
+    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (*flags, is_exec))
 
 
 def weight_of(key: SchedulingClassKey) -> int:
@@ -90,7 +90,7 @@ class SchedulingClass:
         self.queue = spec.queue
         self.owner = spec.owner
         self.limits = tuple(sorted(spec.limits.items()))
-        self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
+        self.blockers: tuple[Blocker, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
         self.has_needs = bool(self.needs) or spec.exclusive
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
@@ -99,12 +99,12 @@ class SchedulingClass:
         self.is_exec = spec.exec_of is not None  # Starts even on a worker under disk pressure.
         self.is_notify = spec.type == NOTIFY  # Takes no slot and no CPUs.
         # A task that requests no CPUs takes one slot's share of them.
-        self.takes_share = not self.is_notify and all(name != "cpus" for name, _ in self.needs)
-        # A bit mask of the task kinds that some workers reject (see worker_refusals.py).
-        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)
+        self.takes_cpu_share = not self.is_notify and all(name != "cpus" for name, _ in self.needs)
+        # A bit mask of the task kinds that some workers reject (see privilege_guards.py).
+        self.kinds = task_kinds(spec.type, spec.owner, spec.origin)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
-        self.may_give_way = spec.resumes and spec.may_start_again
+        self.is_preemptible = spec.resumes and spec.is_restartable
         self.has_deadline = bool(spec.deadline_utc)
         self.has_parent = bool(spec.parent)
         self.has_slow_results = False  # The last task to release its slot still had files to upload.

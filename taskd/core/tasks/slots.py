@@ -16,11 +16,11 @@ def needs_own_process(spec: TaskSpec) -> bool:
     return bool(spec.resources or spec.env or spec.cwd or spec.many or spec.runs_alone)
 
 
-def parts_by_type(offer: Offer) -> dict[str, int]:
+def slot_parts_by_type(offer: Offer) -> dict[str, int]:
     """Return the slot parts that one call takes, for each handler that runs calls concurrently."""
     return {handler.type: SLOT_PARTS // handler.concurrency for handler in offer.handlers if handler.concurrency > 1}
 
 
-def slots_for(parts: int) -> int:
+def slots_for_parts(parts: int) -> int:
     """Return the number of slots that `parts` occupy, rounded up."""
     return (parts + SLOT_PARTS - 1) // SLOT_PARTS

@@ -17,17 +17,17 @@ from msgspec import Meta, Struct
 from taskd.protocol.messages import (
     AttemptKey,
     AttemptOrigin,
-    CheckpointCopy,
     CommitId,
-    CopyStatus,
+    DirectorySnapshot,
     NewestMetrics,
     OriginKind,
     Role,
+    SnapshotStatus,
     Term,
     id_text,
 )
 
-THOUSANDTHS_PER_UNIT = 1000  # The unit of a resource is one CPU, one GPU, one byte of memory, and so on.
+MILLI_PER_UNIT = 1000  # The unit of a resource is one CPU, one GPU, one byte of memory, and so on.
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
@@ -41,16 +41,16 @@ SET_BY_WORKER = re.compile(
 )
 RESUME_GRACE_S = 60.0  # The default `grace_s` for a `resume` task.
 SERVICE_TIMEOUT_S = 600.0  # The default. Without it, a hung service would hold its calls and their slots forever.
-TERM_DELAY_PART = 0.25  # With `resume`, SIGTERM waits up to this fraction of `grace_s` for a save to finish.
-ORIGIN_START = "this attempt"  # How `AttemptOrigin.text` starts.
+TERM_DELAY_FRACTION = 0.25  # With `resume`, SIGTERM waits up to this fraction of `grace_s` for a save to finish.
+ORIGIN_TEXT_PREFIX = "this attempt"  # How `AttemptOrigin.text` starts.
 NOTIFY = "notify"  # The type and queue of notification tasks.
 NOTIFYING_MAX = 2  # The maximum `notify` tasks per worker. They take no slots.
-# How many attempts keep their report in the record; fewer if the reports are large (see bounds.py). Earlier attempts
-# keep only their outcome and times.
+# How many attempts keep their report in the record; fewer if the reports are large (see size_limits.py). Earlier
+# attempts keep only their outcome and times.
 REPORTS_KEPT = 10
 # Workers can reject a task any number of times. Once a record has more attempts than this, each rejection replaces an
 # earlier one by the same worker.
-RETURNS_KEPT = 50
+REJECTIONS_KEPT = 50
 
 
 class TaskState(IntEnum):
@@ -76,7 +76,7 @@ class TaskState(IntEnum):
         return self >= SUCCEEDED
 
     @property
-    def word(self) -> str:
+    def display_name(self) -> str:
         """The state's user-facing name."""
         if self is TaskState.DEFERRED:
             return "waiting"
@@ -91,7 +91,7 @@ class TaskState(IntEnum):
 FINAL = frozenset(state for state in TaskState if state.is_final)
 FAILED_STATES = frozenset({FAILED, TIMED_OUT, EXPIRED})  # What counts as a failure. A cancellation never does.
 
-_ENDED = frozenset({SUCCEEDED, FAILED, TIMED_OUT})
+_ATTEMPT_RESULT_STATES = frozenset({SUCCEEDED, FAILED, TIMED_OUT})
 TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     # A task can go straight to SUCCEEDED if an abandoned attempt succeeds, or one that a leader dispatched early
     # because its clock was ahead.
@@ -101,9 +101,9 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     # To DEFERRED: a merge closed the attempt of a task that must not run twice.
     QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED, DEFERRED}),
     # Back to QUEUED: recalled before starting, or lost with a worker. A result can arrive before the start report.
-    ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
-    RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING, DEFERRED},
-    DEFERRED: _ENDED | {QUEUED, RETRYING, CANCELLED},  # An adoption passes through QUEUED.
+    ASSIGNED: _ATTEMPT_RESULT_STATES | {RUNNING, QUEUED, RETRYING, CANCELLING, DEFERRED},
+    RUNNING: _ATTEMPT_RESULT_STATES | {QUEUED, RETRYING, CANCELLING, DEFERRED},
+    DEFERRED: _ATTEMPT_RESULT_STATES | {QUEUED, RETRYING, CANCELLED},  # An adoption passes through QUEUED.
     RETRYING: frozenset({QUEUED, CANCELLED, SUCCEEDED}),
     # A success that came first wins over the cancellation request.
     CANCELLING: frozenset({CANCELLED, SUCCEEDED}),
@@ -127,7 +127,7 @@ class Outcome(IntEnum):
     UNAVAILABLE = 10  # Its service responded with 503. That uses no retry, but the work may have started.
 
     @property
-    def word(self) -> str:
+    def display_name(self) -> str:
         return self.name.lower()
 
 
@@ -162,17 +162,17 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
     allows_failure: bool = False  # Anything but success counts as a failure, including cancellation.
     allows_success: bool = True
 
-    def holds(self, has_succeeded: bool | None) -> bool:
+    def is_satisfied(self, has_succeeded: bool | None) -> bool:
         """Whether this outcome satisfies the condition. None means that the task was purged, so it is unknown."""
         if has_succeeded is None:
             return self.allows_success and self.allows_failure
         return self.allows_success if has_succeeded else self.allows_failure
 
 
-class KeptCopy(Struct, frozen=True, array_like=True, gc=False):
+class SavedSnapshot(Struct, frozen=True, array_like=True, gc=False):
     """A snapshot from which an attempt can start."""
 
-    copy: CheckpointCopy
+    snapshot: DirectorySnapshot
     work_s: float  # the total run time of the attempts that led to it
 
 
@@ -180,7 +180,7 @@ class UsedDirectory(Struct, frozen=True, array_like=True, gc=False):
     """An attempt's directory, which may still exist on its worker."""
 
     fence: str  # the attempt's fencing token
-    copied_utc: float  # The newest snapshot covers the attempt's work up to this time (worker's clock).
+    snapshotted_utc: float  # The newest snapshot covers the attempt's work up to this time (worker's clock).
     is_lost: bool  # The attempt was lost, perhaps in a power failure.
     is_repaired: bool = False  # It may have `taskd exec` changes that are in no snapshot.
     worker: int = 0  # node ID
@@ -190,12 +190,13 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
     """The state saved by the attempts of a `resume` task and of the tasks that it retries. See checkpoints.py."""
 
     chain: bytes  # the ID of the first of these tasks, which is also the directory's name
-    newest: KeptCopy | None = None
-    while_running: tuple[KeptCopy, ...] = ()  # the last snapshots of a healthy run, newest first
-    fallback: KeptCopy | None = None  # one of those, if the next attempt must start from it
+    newest: SavedSnapshot | None = None
+    while_running: tuple[SavedSnapshot, ...] = ()  # the last snapshots of a healthy run, newest first
+    fallback: SavedSnapshot | None = None  # one of those, if the next attempt must start from it
     has_fallen_back: bool = False  # An attempt used a fallback, and none has had a long run since.
     directories: tuple[UsedDirectory, ...] = ()  # those that are at least as new as `newest`
-    only_on: int = 0  # the node ID of the only worker with the newest state; 0 if a snapshot suffices
+    # The node ID of the only worker with the newest state; 0 if a snapshot suffices.
+    required_worker: int = msgspec.field(default=0, name="only_on")
     work_s: float = 0.0  # as in SavedSnapshot, for the newest directory
 
     @property
@@ -204,26 +205,26 @@ class ResumeState(Struct, frozen=True, omit_defaults=True, gc=False):
         return any(directory.is_repaired for directory in self.directories)
 
     @property
-    def displaced_on(self) -> int:
+    def displaced_worker(self) -> int:
         """The node ID of the worker whose directory holds the state that the fallback abandons; 0 without a
         fallback.
         """
         return self.directories[-1].worker if self.fallback is not None and self.directories else 0
 
     @property
-    def copied_work_s(self) -> float:
+    def snapshot_work_s(self) -> float:
         """The seconds of work in the newest snapshot, or 0 if there is none."""
         return self.newest.work_s if self.newest is not None else 0.0
 
     @property
-    def copies(self) -> list[KeptCopy]:
+    def snapshots(self) -> list[SavedSnapshot]:
         """All snapshots, newest first."""
         return list(dict.fromkeys(filter(None, (self.newest, *self.while_running))))
 
     @property
     def archives(self) -> set[str]:
         """The names of the archives that hold any of the snapshots."""
-        return {name for kept in self.copies for name in kept.copy.archives}
+        return {name for saved in self.snapshots for name in saved.snapshot.archives}
 
 
 class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
@@ -235,19 +236,19 @@ class ResumePlan(Struct, frozen=True, array_like=True, gc=False):
     directory: str = ""  # the fencing token of the attempt in whose directory this one continues
     index: str = ""  # of the snapshot to restore; with `directory`, only the base for the next snapshot
     packs: tuple[str, ...] = ()
-    uncopied_s: float = 0.0  # see AttemptOrigin
+    unsaved_s: float = 0.0  # see AttemptOrigin
     is_repaired: bool = False  # see UsedDirectory
     is_fallback: bool = False  # The snapshot is not the newest, so the directory that it displaces is unsaved work.
 
 
 # Stored file name -> path -> the offset in that file at which the path's tar archive starts.
-EntryArchives = dict[str, dict[str, int]]
+PerTaskArchives = dict[str, dict[str, int]]
 
 
 class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """Describes an array of similar tasks. See tasks/arrays.py for how they differ."""
 
-    numbers: tuple[tuple[int, int], ...]  # ascending, inclusive
+    index_ranges: tuple[tuple[int, int], ...] = msgspec.field(name="numbers")  # ascending, inclusive
     # The limit on unfinished tasks in the whole sweep; 0: no limit. `name` is the key in stored rows.
     max_concurrent: int = msgspec.field(default=0, name="at_once")
     max_failures: int | None = None  # more failed tasks than this stop the array
@@ -257,23 +258,23 @@ class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     names: tuple[str, ...] = ()
     send: tuple[str, ...] = ()  # paths with placeholders that select each task's input files
     # The archives for those paths. Unlike the items they are not compressed, because the purge searches rows for names.
-    archives: EntryArchives = {}
+    archives: PerTaskArchives = {}
     sweep: bytes = b""  # for a retry: the ID of the first array
     inherited: dict[int, ResumeState] = {}  # for a `resume` retry: `FilesSpec.inherited` by index
 
 
-class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
+class ArrayTask(Struct, frozen=True, omit_defaults=True, gc=False):
     """Identifies a task's place in its array."""
 
     array: bytes
-    number: int
+    index: int = msgspec.field(name="number")
     item: str = ""  # only for a command
     array_job_number: int = 0  # the array's `job_number`
     parameters: dict[str, str] = {}  # only if the array has `names`
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables that tell an array task its array, index and item."""
-        return {"TASKD_ARRAY_ID": id_text(self.array), "TASKD_INDEX": str(self.number), "TASKD_ITEM": self.item}
+        return {"TASKD_ARRAY_ID": id_text(self.array), "TASKD_INDEX": str(self.index), "TASKD_ITEM": self.item}
 
 
 class LocalPackage(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -314,7 +315,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     project: ProjectSpec | None = None
     resume: bool = False  # Each attempt starts in the directory left by the previous one (see checkpoints.py).
     # For an array task, its archives from `ArraySpec.send`: (stored file name, offset) pairs.
-    own: tuple[tuple[str, int], ...] = ()
+    per_task: tuple[tuple[str, int], ...] = msgspec.field(default=(), name="own")
     after_files: bool = False  # The task gets the files returned by the tasks in `TaskSpec.after`.
     inherited: ResumeState | None = None  # for a `resume` retry: the original task's final state
     plan: ResumePlan | None = None  # Never submitted or stored: the worker sets it before an attempt starts.
@@ -330,11 +331,11 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return {link: (parts,) if isinstance(parts, str) else parts for link, parts in self.data.items()}
 
     @property
-    def needed(self) -> tuple[str, ...]:
+    def required_archives(self) -> tuple[str, ...]:
         """All files that the worker needs before the command starts, in the order that the shim receives them."""
-        own = [name for name, _ in self.own]
+        per_task_names = [name for name, _ in self.per_task]
         data = [name for parts in self.data_parts.values() for name in parts]
-        return (*self.send, *own, *data, *filter(None, (self.environment, self.input)))
+        return (*self.send, *per_task_names, *data, *filter(None, (self.environment, self.input)))
 
 
 class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -346,14 +347,14 @@ class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     data: builtins.bytes | None = None  # the gzip data of a small archive, which is not put into the file store
 
 
-class LeftFiles(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class LeftoverFiles(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The new and modified files that a command left in its directory. Only its worker has their names."""
 
     count: Annotated[int, Meta(ge=0, le=1 << 53)]
     bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
     largest_bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
     # False if the user probably got what they wanted: every pattern matched, and no more was left than returned.
-    is_notable: bool
+    is_significant: bool
     is_lost: bool = False  # The worker did not have the space to keep the directory.
 
 
@@ -418,7 +419,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     # The task's dependencies. An array task has its array's, which are already satisfied.
     after: tuple[Condition, ...] = ()
     array: ArraySpec | None = None
-    entry: Entry | None = None
+    array_task: ArrayTask | None = msgspec.field(default=None, name="entry")
     files: FilesSpec | None = None
     input: bytes = b""  # the standard input of a command; a larger input is sent as a file
     software: str = ""  # a name from [worker.software]; the worker prepends the configured arguments to the command
@@ -450,7 +451,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
         The grace period starts afterward.
         """
-        return self.grace_s * TERM_DELAY_PART if self.resumes else 0.0
+        return self.grace_s * TERM_DELAY_FRACTION if self.resumes else 0.0
 
     def call_timeout_s(self, default_s: float = SERVICE_TIMEOUT_S) -> float:
         """Return the per-attempt timeout of an HTTP call, given its service's default. 0 means none."""
@@ -461,14 +462,14 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.files is not None and bool(self.files.fetch)
 
     @property
-    def may_start_again(self) -> bool:
+    def is_restartable(self) -> bool:
         """Whether taskd may stop an attempt and start another on its own initiative."""
         return not (self.on_lost == "fail" or self.terminal or self.port or self.job_number)
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the task has reserved; 0 if none."""
-        return self.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
+        return self.resources.get("memory", 0) // MILLI_PER_UNIT
 
 
 class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -484,7 +485,7 @@ PROGRAM_NOT_FOUND = "ProgramNotFound"
 DIRECTORY_NOT_FOUND = "DirectoryNotFound"
 SECRET_REFUSED = "SecretRefused"  # noqa: S105  # not a password
 NO_SUCH_USER = "NoSuchUser"
-MISSES = frozenset({PROGRAM_NOT_FOUND, DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER})
+MISSING_PREREQUISITE_ERRORS = frozenset({PROGRAM_NOT_FOUND, DIRECTORY_NOT_FOUND, SECRET_REFUSED, NO_SUCH_USER})
 # The worker is missing a directory, and a typo is ruled out. Such an attempt is always rejected.
 NOT_MOUNTED = "NotMounted"
 # The attempt could not get the files or results that it needs.
@@ -500,7 +501,7 @@ SHARED_PROCESS_FAILED = "SharedProcessFailed"
 # The OOM killer killed the attempt because the machine ran out of memory, not because of the attempt's own limit.
 MEMORY_FULL = "MemoryFull"
 
-NOTABLE_MEMORY_BYTES = 64 << 20  # Placement ignores smaller needs.
+SIGNIFICANT_MEMORY_BYTES = 64 << 20  # Placement ignores smaller needs.
 WHOLE_MACHINE = 1 << 62  # As `Record.memory_bytes`: the task runs alone on the largest machine.
 
 
@@ -510,10 +511,10 @@ def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
         message = message[: ERROR_TEXT_CHARS_MAX - 1] + "…"
     if len(traceback) > ERROR_TEXT_CHARS_MAX:
         traceback = "…" + traceback[-(ERROR_TEXT_CHARS_MAX - 1) :]
-    return ErrorInfo(encodable(type[:255]), encodable(message), encodable(traceback))
+    return ErrorInfo(escape_surrogates(type[:255]), escape_surrogates(message), escape_surrogates(traceback))
 
 
-def encodable(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     """Escape lone surrogates, which cannot be sent. Python produces them for file names that are not UTF-8."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
@@ -522,7 +523,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     """The results of an attempt. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream.
 
     Unknown fields are rejected, because their values could be nested to any depth, so never remove a field. A new field
-    needs a new PROTOCOL_VERSION and a new supervisor PROTOCOL. bounds.py has the size limits.
+    needs a new PROTOCOL_VERSION and a new supervisor PROTOCOL. size_limits.py has the size limits.
     """
 
     exit_code: int | None = None
@@ -536,10 +537,11 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     memory_peak_bytes: int = 0
     cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
-    copies: CopyStatus | None = None
+    snapshots: SnapshotStatus | None = msgspec.field(default=None, name="copies")
     # None if there was nothing to keep, or if the attempt lost its shim (then only its worker knows).
-    left: LeftFiles | None = None
-    has_changed_no_file: bool = False  # only known for `taskd exec` in a `resume` task's directory
+    leftover: LeftoverFiles | None = msgspec.field(default=None, name="left")
+    # Only known for `taskd exec` in a `resume` task's directory.
+    has_no_file_changes: bool = msgspec.field(default=False, name="has_changed_no_file")
     # The task started in its scratch directory, because the worker does not have the spec's submit_dir or runs the task
     # as another user.
     missed_submit_dir: bool = False
@@ -567,9 +569,10 @@ class Attempt(Struct, array_like=True, gc=False):
     reason: str = ""  # why the attempt was lost (human-readable)
     signature: bytes = b""  # see AttemptKey
     is_surplus: bool = False  # It is lost only because another attempt of its task was preferred.
-    copies: tuple[CheckpointCopy, ...] = ()  # its latest ones, oldest first. See checkpoints.py for which are kept.
+    # Its latest ones, oldest first. See checkpoints.py for which are kept.
+    snapshots: tuple[DirectorySnapshot, ...] = ()
     has_run_long: bool = False  # It ran long enough to reset the count for `crash_limit`: see retry.py.
-    stopped_because: str = ""  # why a leader preempted it (human-readable); empty if none did
+    preemption_reason: str = ""  # why a leader preempted it (human-readable); empty if none did
     reserved: int = 0  # Version 0.11 stored a count here. Fields are encoded by position.
     origin: AttemptOrigin | None = None  # with `resume`, once its command has started
     snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was dispatched to start from
@@ -602,12 +605,12 @@ class Attempt(Struct, array_like=True, gc=False):
         return 0.0 if has_started_afresh else self.snapshot_work_s
 
     @property
-    def has_begun(self) -> bool:
+    def has_launched(self) -> bool:
         """Whether the attempt is known to have started, or failed while starting."""
-        return self.outcome is Outcome.SPAWN_FAILED or (self.started_utc > 0 and self.may_have_begun)
+        return self.outcome is Outcome.SPAWN_FAILED or (self.started_utc > 0 and self.may_have_launched)
 
     @property
-    def may_have_begun(self) -> bool:
+    def may_have_launched(self) -> bool:
         """Whether the attempt started or may have started. False if it was requeued without starting."""
         if self.outcome is Outcome.RETURNED:
             return False  # Its `started_utc` is when its setup began.
@@ -624,7 +627,7 @@ class Record(Struct, array_like=True, gc=False):
     """The mutable part of a task, stored as one value alongside the spec."""
 
     attempts: list[Attempt]
-    cancel_wanted: bool = False
+    cancel_requested: bool = False
     due_utc: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
     reason: str = ""  # why the task finished, if its attempts do not show that
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
@@ -642,14 +645,14 @@ class Record(Struct, array_like=True, gc=False):
         return attempts[-1] if attempts and attempts[-1].outcome is None else None
 
     @property
-    def may_have_begun(self) -> bool:
+    def may_have_launched(self) -> bool:
         """Whether any attempt may have started."""
-        return any(attempt.may_have_begun for attempt in self.attempts)
+        return any(attempt.may_have_launched for attempt in self.attempts)
 
     @property
     def last_run(self) -> Attempt | None:
         """The last attempt that may have started."""
-        return next((attempt for attempt in reversed(self.attempts) if attempt.may_have_begun), None)
+        return next((attempt for attempt in reversed(self.attempts) if attempt.may_have_launched), None)
 
     @property
     def is_last_run_lost(self) -> bool:
@@ -659,7 +662,7 @@ class Record(Struct, array_like=True, gc=False):
     @property
     def restarts(self) -> int:
         """How many attempts before the last one have started."""
-        return sum(1 for attempt in self.attempts[:-1] if attempt.started_utc and attempt.may_have_begun)
+        return sum(1 for attempt in self.attempts[:-1] if attempt.started_utc and attempt.may_have_launched)
 
 
 RAN_TWICE = "it was dispatched twice during a network partition"
@@ -697,11 +700,11 @@ def is_lost_with_shared_process(report: bytes) -> bool:
     return error is not None and error.type == SHARED_PROCESS_FAILED
 
 
-def to_thousandths(amount: float) -> int:
-    return round(amount * THOUSANDTHS_PER_UNIT)
+def to_milli_units(amount: float) -> int:
+    return round(amount * MILLI_PER_UNIT)
 
 
 def sent_archives(spec: TaskSpec) -> tuple[str, ...]:
     """Return the archives sent with a task. For an array, this includes those of all its tasks."""
-    common = spec.files.needed if spec.files is not None else ()
+    common = spec.files.required_archives if spec.files is not None else ()
     return (*common, *spec.array.archives) if spec.array is not None else common

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, pairwise
 
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, has_number, is_array
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, has_index, is_array
 from taskd.core.tasks.spec import CANCELLED, OPEN, SUCCEEDED, decode_record, decode_spec
 from taskd.protocol.messages import TaskRow
 
@@ -21,16 +21,16 @@ from taskd.protocol.messages import TaskRow
 def linked_arrays(row: TaskRow) -> list[bytes]:
     """Return the arrays that an array or array task references. Following these leads to all arrays in its sweep."""
     spec = decode_spec(row.spec)
-    ids = (spec.retry_of, row.retried_as) if spec.entry is None else (spec.entry.array,)
+    ids = (spec.retry_of, row.retried_as) if spec.array_task is None else (spec.array_task.array,)
     return [task_id for task_id in ids if task_id and is_array(task_id)]
 
 
-def running_text(running: int, waiting: int) -> str:
+def progress_text(running: int, waiting: int) -> str:
     """Describe a sweep's progress, for `taskd explain`."""
     return f"{running:,} of its tasks are running, {waiting:,} are waiting"
 
 
-class SweepPart:
+class SweepArray:
     """One array of a sweep."""
 
     def __init__(self, row: TaskRow) -> None:
@@ -41,7 +41,7 @@ class SweepPart:
         self.array = self.spec.array
 
     @property
-    def has_ended(self) -> bool:
+    def is_finished(self) -> bool:
         return self.row.state >= SUCCEEDED
 
     @property
@@ -50,7 +50,7 @@ class SweepPart:
 
         Only then can it finish with unmaterialized tasks.
         """
-        return self.row.state == CANCELLED or decode_record(self.row.record).cancel_wanted
+        return self.row.state == CANCELLED or decode_record(self.row.record).cancel_requested
 
     @property
     def has_opened(self) -> bool:
@@ -62,111 +62,117 @@ class SweepPart:
         return bool(record.reason) and record.reason_code != "dependency"
 
     @property
-    def first_entry(self) -> bytes:
+    def first_task_id(self) -> bytes:
         """The ID of the array task that is materialized first, and purged first."""
-        first, _ = self.array.numbers[0]
-        return entry_id(self.id, first)
+        first, _ = self.array.index_ranges[0]
+        return array_task_id(self.id, first)
 
 
 class Sweep:
     """The sweep containing the array `array_id`. `rows` holds its row and all rows reachable via `linked_arrays`."""
 
     def __init__(self, array_id: bytes, rows: Mapping[bytes, TaskRow]) -> None:
-        self.parts = _parts_of(array_id, rows)  # oldest first
-        self.first = self.parts[0]
-        self.newest = self.parts[-1]
+        self.arrays = _sweep_arrays(array_id, rows)  # oldest first
+        self.first = self.arrays[0]
+        self.newest = self.arrays[-1]
         # If two leaders retried the same array, the retry that it does not reference needs a separate sweep ID.
-        forks = [part for older, part in pairwise(self.parts) if older.row.retried_as != part.id]
+        forks = [sweep_array for older, sweep_array in pairwise(self.arrays) if older.row.retried_as != sweep_array.id]
         self.root = forks[-1] if forks else self.first  # the array that gives the sweep its ID
         self.id = self.root.id
-        self.own_parts = self.parts[self.parts.index(self.root) :]  # the arrays for which this is `Sweep(array)`
-        self.range_count = sum(len(part.array.numbers) for part in self.parts)
+        self.own_arrays = self.arrays[self.arrays.index(self.root) :]  # the arrays for which this is `Sweep(array)`
+        self.range_count = sum(len(sweep_array.array.index_ranges) for sweep_array in self.arrays)
         self.has_all_arrays = not (self.first.spec.retry_of or self.newest.row.retried_as)
-        self.unfinished = [part for part in self.parts if not part.has_ended]
+        self.unfinished = [sweep_array for sweep_array in self.arrays if not sweep_array.is_finished]
 
     @cached_property
-    def current(self) -> dict[SweepPart, list[range]]:
+    def current(self) -> dict[SweepArray, list[range]]:
         """The index ranges of the current tasks, for each array that has any. Cost grows with `range_count`."""
-        current: dict[SweepPart, list[range]] = {}
-        for numbers, part in self._ranges(0, NUMBER_MAX):
-            current.setdefault(part, []).append(numbers)
+        current: dict[SweepArray, list[range]] = {}
+        for indexes, sweep_array in self._ranges(0, ARRAY_INDEX_MAX):
+            current.setdefault(sweep_array, []).append(indexes)
         return current
 
-    def current_entries(self, part: SweepPart) -> Iterator[bytes]:
-        return (entry_id(part.id, number) for number in chain.from_iterable(self.current[part]))
+    def current_task_ids(self, sweep_array: SweepArray) -> Iterator[bytes]:
+        return (array_task_id(sweep_array.id, index) for index in chain.from_iterable(self.current[sweep_array]))
 
-    def numbers(self, first: int = 0, last: int = NUMBER_MAX) -> Iterator[int]:
+    def indexes(self, first: int = 0, last: int = ARRAY_INDEX_MAX) -> Iterator[int]:
         """Iterate over the sweep's indexes from `first` to `last`, in order."""
-        return chain.from_iterable(numbers for numbers, _ in self._ranges(first, last))
+        return chain.from_iterable(indexes for indexes, _ in self._ranges(first, last))
 
-    def part_with(self, number: int) -> SweepPart:
+    def array_with(self, index: int) -> SweepArray:
         """Return the array that holds the current task for one of the sweep's indexes."""
-        starts, holders = self._index
-        part = holders[bisect_right(starts, number) - 1]
-        assert part is not None, number
-        return part
+        starts, holders = self._interval_map
+        sweep_array = holders[bisect_right(starts, index) - 1]
+        assert sweep_array is not None, index
+        return sweep_array
 
-    def current_entry(self, number: int) -> bytes:
-        return entry_id(self.part_with(number).id, number)
+    def current_task_id(self, index: int) -> bytes:
+        return array_task_id(self.array_with(index).id, index)
 
-    def history(self, number: int) -> list[bytes]:
+    def history(self, index: int) -> list[bytes]:
         """Return the IDs of all array tasks with this index, newest first."""
-        return [entry_id(part.id, number) for part in reversed(self.parts) if has_number(part.array, number)]
+        return [
+            array_task_id(sweep_array.id, index)
+            for sweep_array in reversed(self.arrays)
+            if has_index(sweep_array.array, index)
+        ]
 
-    def retried_entries(self, part: SweepPart) -> Iterator[bytes]:
+    def retried_task_ids(self, sweep_array: SweepArray) -> Iterator[bytes]:
         """Yield the IDs of an array's tasks that were superseded by a retry."""
-        for first, last in part.array.numbers:
-            for numbers, holder in self._ranges(first, last):
-                if holder is not part:
-                    yield from (entry_id(part.id, number) for number in numbers)
+        for first, last in sweep_array.array.index_ranges:
+            for indexes, holder in self._ranges(first, last):
+                if holder is not sweep_array:
+                    yield from (array_task_id(sweep_array.id, index) for index in indexes)
 
-    def deciding_part(self, unsuccessful: Sequence[SweepPart]) -> SweepPart:
+    def deciding_array(self, unsuccessful: Sequence[SweepArray]) -> SweepArray:
         """Return the array whose state is reported as the state of the whole sweep.
 
         An unfinished array wins, preferably one that is open and not cancelled. Next is the last to finish of
         `unsuccessful` (the arrays with a current task that did not succeed), and otherwise the newest.
         """
         if self.unfinished:
-            return max(self.unfinished, key=lambda part: (part.row.state == OPEN, not part.was_cancelled))
-        return max(unsuccessful, key=lambda part: part.row.finished_s, default=self.newest)
+            return max(
+                self.unfinished, key=lambda sweep_array: (sweep_array.row.state == OPEN, not sweep_array.was_cancelled)
+            )
+        return max(unsuccessful, key=lambda sweep_array: sweep_array.row.finished_s, default=self.newest)
 
     @cached_property
-    def _index(self) -> tuple[list[int], list[SweepPart | None]]:
+    def _interval_map(self) -> tuple[list[int], list[SweepArray | None]]:
         """An interval map from each index to the array that holds its current task.
 
         `holders[i]` covers the indexes from `starts[i]` up to `starts[i + 1]`; None marks a gap. Arrays are inserted
         oldest first, so a retry overwrites the indexes that it repeats.
         """
-        starts = [0, NUMBER_MAX + 1]
-        holders: list[SweepPart | None] = [None, None]
-        for part in self.parts:
-            for first, last in part.array.numbers:
+        starts = [0, ARRAY_INDEX_MAX + 1]
+        holders: list[SweepArray | None] = [None, None]
+        for sweep_array in self.arrays:
+            for first, last in sweep_array.array.index_ranges:
                 low = bisect_left(starts, first)
                 high = bisect_right(starts, last + 1)
-                holders[low:high] = [part, holders[high - 1]]
+                holders[low:high] = [sweep_array, holders[high - 1]]
                 starts[low:high] = [first, last + 1]
         return starts, holders
 
-    def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepPart]]:
+    def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepArray]]:
         """Yield the sweep's indexes from `first` to `last` as ranges, each with the array that is current for it."""
-        starts, holders = self._index
-        for index in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
-            if (part := holders[index]) is not None:
-                yield range(max(first, starts[index]), min(last + 1, starts[index + 1])), part
+        starts, holders = self._interval_map
+        for position in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
+            if (sweep_array := holders[position]) is not None:
+                yield range(max(first, starts[position]), min(last + 1, starts[position + 1])), sweep_array
 
 
-def _parts_of(array_id: bytes, rows: Mapping[bytes, TaskRow]) -> list[SweepPart]:
+def _sweep_arrays(array_id: bytes, rows: Mapping[bytes, TaskRow]) -> list[SweepArray]:
     """Return all arrays of the sweep that `array_id` belongs to, oldest first.
 
     The links are followed forward to the newest retry, and from there back to the first array. Both loops stop at an
     array that they have already seen, because corrupt rows could form a cycle.
     """
-    passed = {array_id}
-    while (later := rows[array_id].retried_as) in rows and later not in passed:
-        passed.add(later)
+    seen = {array_id}
+    while (later := rows[array_id].retried_as) in rows and later not in seen:
+        seen.add(later)
         array_id = later
-    parts: dict[bytes, SweepPart] = {}
-    while array_id in rows and array_id not in parts:
-        parts[array_id] = SweepPart(rows[array_id])
-        array_id = parts[array_id].spec.retry_of
-    return list(reversed(parts.values()))
+    arrays: dict[bytes, SweepArray] = {}
+    while array_id in rows and array_id not in arrays:
+        arrays[array_id] = SweepArray(rows[array_id])
+        array_id = arrays[array_id].spec.retry_of
+    return list(reversed(arrays.values()))

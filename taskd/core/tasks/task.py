@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.bounds import encode_record
 from taskd.core.tasks.scheduling_class import SchedulingClass
+from taskd.core.tasks.size_limits import encode_record
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     TRANSITIONS,
@@ -73,9 +73,9 @@ class Task:
         return self.record.memory_bytes == WHOLE_MACHINE
 
     @property
-    def stopped_because(self) -> str:
+    def preemption_reason(self) -> str:
         """Why the leader is preempting the open attempt; empty if it is not."""
-        return self.record.attempts[-1].stopped_because if self.key is not None else ""
+        return self.record.attempts[-1].preemption_reason if self.key is not None else ""
 
     def move(self, state: TaskState, now_utc: float) -> None:
         """Change the state. Raises IllegalTransition if TRANSITIONS does not allow the change."""

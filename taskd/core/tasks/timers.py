@@ -6,19 +6,19 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from taskd.core.deadlines import Deadlines, earliest
-from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, due_of, timed_id_of
+from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, pack_timed_id, unpack_timed_id
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.ready_queue import PAGE_TASKS
 
 
-class Due(IntEnum):
+class TimerKind(IntEnum):
     """What happens when a timer fires."""
 
     READY = 1  # a SCHEDULED or RETRYING task becomes ready
-    TOO_LATE = 2  # the task expires because it has not started
+    START_DEADLINE = 2  # the task expires because it has not started
 
 
-READY, TOO_LATE = Due  # Aliases, because looking up an enum member is slow.
+READY, START_DEADLINE = TimerKind  # Aliases, because looking up an enum member is slow.
 
 
 class TaskTimers:
@@ -30,39 +30,39 @@ class TaskTimers:
 
     def __init__(self, window: int) -> None:
         self._window = window
-        self._near: dict[Due, Deadlines[bytes]] = {kind: Deadlines() for kind in Due}
-        self._far: dict[Due, PackedSet] = {kind: PackedSet(TIMED_ID_BYTES) for kind in Due}
-        self._being_read: dict[tuple[Due, bytes], None] = {}
+        self._near: dict[TimerKind, Deadlines[bytes]] = {kind: Deadlines() for kind in TimerKind}
+        self._far: dict[TimerKind, PackedSet] = {kind: PackedSet(TIMED_ID_BYTES) for kind in TimerKind}
+        self._being_read: dict[tuple[TimerKind, bytes], None] = {}
 
     @property
     def has_far(self) -> bool:
         """Whether any timer belongs to a task that is only on disk."""
         far = self._far
-        return bool(far[READY]) or bool(far[TOO_LATE]) or bool(self._being_read)
+        return bool(far[READY]) or bool(far[START_DEADLINE]) or bool(self._being_read)
 
     # -- Tasks in memory -----------------------------------------------------------------------------------------------
 
-    def set(self, kind: Due, task_id: bytes, due_utc: float) -> None:
+    def set(self, kind: TimerKind, task_id: bytes, due_utc: float) -> None:
         self._near[kind].set(task_id, due_utc)
 
-    def clear(self, kind: Due, task_id: bytes) -> None:
+    def clear(self, kind: TimerKind, task_id: bytes) -> None:
         """Remove a timer, if it exists."""
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
         """Return the UTC time at which the next timer is due."""
         near = self._near
-        due_utc = earliest(near[READY].next(), near[TOO_LATE].next())
+        due_utc = earliest(near[READY].next(), near[START_DEADLINE].next())
         if self.has_far and not self._being_read:
             for far in self._far.values():
                 if first := far.first():
-                    far_due_utc, _ = due_of(first)
+                    far_due_utc, _ = unpack_timed_id(first)
                     due_utc = earliest(due_utc, far_due_utc)
         return due_utc
 
-    def pop_due(self, now_utc: float) -> list[tuple[Due, bytes]]:
+    def pop_due(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
         """Remove and return the near timers that are due, READY timers first. At most one page."""
-        due: list[tuple[Due, bytes]] = []
+        due: list[tuple[TimerKind, bytes]] = []
         for kind, near in self._near.items():
             due += [(kind, task_id) for task_id in near.pop_due(now_utc, PAGE_TASKS - len(due))]
         return due
@@ -74,18 +74,18 @@ class TaskTimers:
 
     # -- Tasks only on disk --------------------------------------------------------------------------------------------
 
-    def load(self, kind: Due, timed_ids: bytes) -> None:
+    def load(self, kind: TimerKind, timed_ids: bytes) -> None:
         """Add many far timers."""
         self._far[kind].extend(timed_ids)
 
     @property
-    def is_crowded(self) -> bool:
+    def is_over_window(self) -> bool:
         """Whether so many tasks are waiting for their start time that some should be evicted."""
         return len(self._near[READY]) > self._window
 
-    def pop_far(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
+    def spill_latest(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
         """Make the latest READY timers far, until half a window remains near. Returns the IDs of the tasks to evict."""
-        if not self.is_crowded:
+        if not self.is_over_window:
             return []
         near = self._near[READY]
         far = self._far[READY]
@@ -93,37 +93,37 @@ class TaskTimers:
         for task_id, due_utc in near.latest(len(near) - self._window // 2):
             if is_durable(task_id):
                 near.clear(task_id)
-                far.add(timed_id_of(due_utc, task_id))
+                far.add(pack_timed_id(due_utc, task_id))
                 self.evict(task_id)
                 evicted.append(task_id)
         return evicted
 
     def evict(self, task_id: bytes) -> None:
         """Turn an evicted task's start deadline into a far timer."""
-        due_utc = self._near[TOO_LATE].get(task_id)
+        due_utc = self._near[START_DEADLINE].get(task_id)
         if due_utc is not None:
-            self._near[TOO_LATE].clear(task_id)
-            self._far[TOO_LATE].add(timed_id_of(due_utc, task_id))
+            self._near[START_DEADLINE].clear(task_id)
+            self._far[START_DEADLINE].add(pack_timed_id(due_utc, task_id))
 
-    def load_back(self, kind: Due, task_id: bytes, due_utc: float) -> bool:
+    def mark_loaded(self, kind: TimerKind, task_id: bytes, due_utc: float) -> bool:
         """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
-        return self.finish_read(kind, task_id) or self._far[kind].discard(timed_id_of(due_utc, task_id))
+        return self.finish_read(kind, task_id) or self._far[kind].discard(pack_timed_id(due_utc, task_id))
 
-    def take_far(self, now_utc: float) -> list[tuple[Due, bytes]]:
+    def take_far(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
         """Mark a page of due far timers as being read, and return them so that their tasks can be read.
 
         Returns nothing while the previous page is still being read.
         """
         if self._being_read:
             return []
-        later = timed_id_of(now_utc, b"\xff" * ID_BYTES)  # Sorts after all timed IDs with the time `now_utc`.
+        upper_bound = pack_timed_id(now_utc, b"\xff" * ID_BYTES)  # Sorts after all timed IDs with the time `now_utc`.
         for kind, far in self._far.items():
-            count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
-            for _, task_id in map(due_of, far.take(count)):
+            count = min(far.count_below(upper_bound), max(1, self._window // 2), PAGE_TASKS)
+            for _, task_id in map(unpack_timed_id, far.take(count)):
                 self._being_read[kind, task_id] = None
         return list(self._being_read)
 
-    def finish_read(self, kind: Due, task_id: bytes) -> bool:
+    def finish_read(self, kind: TimerKind, task_id: bytes) -> bool:
         """Record that the read for a timer's task has finished. Returns whether the task was being read."""
         if (kind, task_id) not in self._being_read:
             return False

@@ -16,11 +16,11 @@ from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
 from taskd.protocol.messages import NodeInfo
 from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot, describe
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.util.formats.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
+from taskd.util.formats.backup_file import FORMAT, READ_BYTES, Manifest, encode_prefix, encode_suffix
 from taskd.util.formats.values import format_instant
 from taskd.util.system import subprograms
 
-_NAME = "backup.tmp"
+_TEMPORARY_NAME = "backup.tmp"
 
 
 class Backups:
@@ -29,15 +29,15 @@ class Backups:
     def __init__(self, store: SQLiteStore, node: NodeInfo, cluster: str, free_min_bytes: int) -> None:
         """`free_min_bytes` is the disk space that must remain free after the copy."""
         self._database = store.path
-        self._target = store.path.with_name(_NAME)
+        self._target = store.path.with_name(_TEMPORARY_NAME)
         self._store = store
         self._node = node
         self._cluster = cluster
         self._free_min_bytes = free_min_bytes
         self._is_busy = False
-        _remove(self._target)  # Left over if a previous process was killed.
+        _remove_with_journal(self._target)  # Left over if a previous process was killed.
 
-    async def parts(self) -> AsyncIterator[bytes]:
+    async def stream(self) -> AsyncIterator[bytes]:
         """Yield the backup file in chunks. Raises Conflict, DiskFull or StoreError, but only before the first chunk."""
         if self._is_busy:
             raise Conflict("another backup is still running: wait for it to finish")
@@ -50,9 +50,11 @@ class Backups:
         self._is_busy = True
         started_utc = time.time()
         try:
-            made = await (self._snapshot_of_open_files() if self._store.is_removed() else self._snapshot())
+            snapshot = await (
+                self._snapshot_deleted_database() if self._store.is_removed() else self._snapshot_in_subprocess()
+            )
             with self._target.open("rb") as file:
-                _remove(self._target)
+                _remove_with_journal(self._target)
                 node = self._node
                 manifest = Manifest(
                     format=FORMAT,
@@ -61,31 +63,31 @@ class Backups:
                     cluster=self._cluster,
                     node_id=node.node_id,
                     node_name=node.name,
-                    store_id=made.store_id,
-                    schema=made.schema,
-                    bytes=made.bytes,
-                    sha256=made.sha256,
+                    store_id=snapshot.store_id,
+                    schema=snapshot.schema,
+                    bytes=snapshot.bytes,
+                    sha256=snapshot.sha256,
                 )
-                yield head(manifest, started_utc)
+                yield encode_prefix(manifest, started_utc)
                 while chunk := await asyncio.to_thread(file.read, READ_BYTES):
                     yield chunk
-                yield tail(manifest)
-            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - started_utc, 3))
+                yield encode_suffix(manifest)
+            log("info", "backup sent", size_bytes=snapshot.bytes, took_s=round(time.time() - started_utc, 3))
         finally:
-            _remove(self._target)
+            _remove_with_journal(self._target)
             self._is_busy = False
 
-    async def _snapshot_of_open_files(self) -> Snapshot:
+    async def _snapshot_deleted_database(self) -> Snapshot:
         """Copy a database whose files were deleted, using the store that still has them open.
 
         A subprocess would find no database at the path, or a different one.
         """
-        _remove(self._target)
+        _remove_with_journal(self._target)
         self._target.touch(0o600, exist_ok=False)
         await self._store.copy_into(self._target)
         return await asyncio.to_thread(describe, self._target)
 
-    async def _snapshot(self) -> Snapshot:
+    async def _snapshot_in_subprocess(self) -> Snapshot:
         """Copy the database in a subprocess, which is killed on cancellation."""
         try:
             process = subprocess.Popen(  # noqa: ASYNC220 # returns quickly
@@ -101,15 +103,15 @@ class Backups:
             raise StoreError(f"cannot start the backup process: {error}") from error
         with process:
             try:
-                answer, _ = await asyncio.to_thread(process.communicate)
+                output, _ = await asyncio.to_thread(process.communicate)
             finally:
                 process.kill()
         if process.returncode:
-            kind = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
-            raise self._store.record_if_damage(kind(f"backup failed: {answer.decode(errors='replace').strip()}"))
-        return msgspec.json.decode(answer, type=Snapshot)
+            error_type = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
+            raise self._store.record_if_corrupt(error_type(f"backup failed: {output.decode(errors='replace').strip()}"))
+        return msgspec.json.decode(output, type=Snapshot)
 
 
-def _remove(path: Path) -> None:
+def _remove_with_journal(path: Path) -> None:
     for name in (path, path.with_name(path.name + "-journal")):
         name.unlink(missing_ok=True)

@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from taskd.daemon.admin.restore import DATABASE, make_durable, move_aside
-from taskd.daemon.lost_state import expect_other_database
+from taskd.daemon.admin.restore import DATABASE, make_durable, retire_database
+from taskd.daemon.lost_state import clear_state_marker
 from taskd.daemon.state_dir import StateDirectory
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.store.postgres import move as copies
@@ -39,9 +39,9 @@ async def check(url: str) -> ServerReport:
         started_at = time.perf_counter()
         for _ in range(20):
             heartbeat = await store.exchange_heartbeat(None)
-        trip_ms = (time.perf_counter() - started_at) / 20 * 1000
+        round_trip_ms = (time.perf_counter() - started_at) / 20 * 1000
     last_leader = heartbeat.term.node_id if heartbeat.term.epoch else None
-    return ServerReport(str(version), last_leader, trip_ms, heartbeat.is_copied)
+    return ServerReport(str(version), last_leader, round_trip_ms, heartbeat.is_replicated)
 
 
 def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
@@ -76,24 +76,24 @@ def move_back(state_dir: Path, url: str) -> int | None:
     """
     with contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
         database = state.main / DATABASE
-        copy = database.with_name("moving-back.db")
-        copy.unlink(missing_ok=True)  # Left over from an interrupted move.
+        new_database = database.with_name("moving-back.db")
+        new_database.unlink(missing_ok=True)  # Left over from an interrupted move.
 
-        def replace() -> None:
+        def replace_database() -> None:
             if database.exists():
-                move_aside(database)
-            copy.rename(database)
+                retire_database(database)
+            new_database.rename(database)
             make_durable(state.main, state_dir)
 
         try:
-            return asyncio.run(copies.move_back(copy, url, replace))
+            return asyncio.run(copies.move_back(new_database, url, replace_database))
         except MovedBack:
             # Another scheduler took the tasks, so rename our stale database and start empty. A database that was never
             # moved to PostgreSQL is kept.
             if database.exists():  # A scheduler that joined after the move has none.
-                with contextlib.closing(open_reader(database)) as old:
-                    if queries.moved_to(old) is None:
+                with contextlib.closing(open_reader(database)) as reader:
+                    if queries.moved_to(reader) is None:
                         raise
-                move_aside(database)
-            expect_other_database(state.main)
+                retire_database(database)
+            clear_state_marker(state.main)
             return None

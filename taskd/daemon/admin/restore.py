@@ -12,22 +12,22 @@ from msgspec import Struct
 
 from taskd.api.server.https import CERTIFICATE_NAME
 from taskd.config.settings import Config, key_path, tokens_path
-from taskd.daemon.lost_state import expect_other_database
-from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, write_identity
+from taskd.daemon.lost_state import clear_state_marker
+from taskd.daemon.state_dir import Identity, StateDirectory, read_identity, write_identity
 from taskd.errors import Conflict, StoreError
 from taskd.store.cluster_name import record_cluster, recorded_cluster
-from taskd.store.migrations import obsolete_format
-from taskd.store.sqlite.online_backup import adopt, checkpoint
+from taskd.store.migrations import obsolete_format_error
+from taskd.store.sqlite.online_backup import checkpoint, prepare_restored
 from taskd.store.sqlite.schema import MIGRATIONS
 from taskd.transport.keyring import load_keys
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.backup_file import BackupFile, Manifest
 
 DATABASE = "taskd.db"
-_PARTS = ("", "-wal", "-shm", "-journal")  # The files that make up a SQLite database.
+_SUFFIXES = ("", "-wal", "-shm", "-journal")  # The files that make up a SQLite database.
 
 
-class Restored(Struct, frozen=True):
+class RestoreResult(Struct, frozen=True):
     """The result of a restore. `moved_to` is the new path of the previous database."""
 
     manifest: Manifest
@@ -36,7 +36,7 @@ class Restored(Struct, frozen=True):
     moved_to: Path | None
 
 
-def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool) -> Restored:
+def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool) -> RestoreResult:
     """Restore a backup into a scheduler's state directory, creating the directory if necessary.
 
     Everything is validated first. An existing database is renamed, never deleted. With `is_new_node`, the node gets a
@@ -48,36 +48,36 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         manifest = source.manifest
         if MIGRATIONS.is_obsolete(manifest.schema):
             advice = "restore it with the build that made it, or start this scheduler without a backup"
-            raise obsolete_format(f"the backup {backup}", advice)
+            raise obsolete_format_error(f"the backup {backup}", advice)
         state = stack.enter_context(contextlib.closing(StateDirectory(state_dir, ["scheduler"])))
         directory = state.main
         database = directory / DATABASE
-        is_there = database.exists()
-        identity = known_identity(state, time.time())
-        if is_there and not is_forced:
+        has_database = database.exists()
+        identity = read_identity(state, time.time())
+        if has_database and not is_forced:
             raise Conflict(
                 f"{directory} already holds a scheduler's state: pass --force to move it aside and restore the backup"
             )
-        may_replace_node = is_new_node or is_forced
-        if identity is not None and identity.node_id != manifest.node_id and not may_replace_node:
+        can_replace_node = is_new_node or is_forced
+        if identity is not None and identity.node_id != manifest.node_id and not can_replace_node:
             raise Conflict(
                 f"{directory} belongs to node {identity.node_id}, but the backup belongs to node {manifest.node_id}: "
                 "restore it into another directory, or pass --new-node, or replace the node with --force"
             )
-        copy = _copy(source, directory)
+        extracted = _extract_database(source, directory)
         try:
             # SQLite would apply the write-ahead log of a removed database to the new one.
-            moved_to = move_aside(database) if _has_files(database) else None
-            copy.replace(database)
-            expect_other_database(directory)
+            moved_to = retire_database(database) if _has_files(database) else None
+            extracted.replace(database)
+            clear_state_marker(directory)
         except OSError as error:
-            copy.unlink(missing_ok=True)
-            raise StoreError(f"cannot move {error.filename or copy} into place: {error.strerror}") from None
+            extracted.unlink(missing_ok=True)
+            raise StoreError(f"cannot move {error.filename or extracted} into place: {error.strerror}") from None
         record_cluster(directory, manifest.cluster)
         node_id = 0 if is_new_node else manifest.node_id
         write_identity(state, None if is_new_node else Identity(node_id, manifest.made))
         make_durable(directory, state_dir)
-    return Restored(manifest, directory, node_id, moved_to)
+    return RestoreResult(manifest, directory, node_id, moved_to)
 
 
 def require_key(path: Path) -> None:
@@ -91,56 +91,56 @@ def require_key(path: Path) -> None:
         )
 
 
-def not_restored(directory: Path, config: Config) -> list[str]:
+def restore_warnings(directory: Path, config: Config) -> list[str]:
     """Return a warning for each thing that this scheduler needs but the backup did not provide."""
-    missing = []
+    warnings = []
     if (cluster := recorded_cluster(directory)) != config.node.cluster:
-        missing.append(
+        warnings.append(
             f"the backup belongs to the cluster {cluster!r}, but [node] cluster is {config.node.cluster!r}: "
             "change the setting, or the scheduler will refuse to start and explain how to rename the cluster"
         )
     if not any(directory.glob("files/*")):
-        missing.append("backups do not include task files: re-add schedules and resubmit tasks that use --send")
+        warnings.append("backups do not include task files: re-add schedules and resubmit tasks that use --send")
     if config.api.listen and not tokens_path(config).exists():
-        missing.append(
+        warnings.append(
             f"{tokens_path(config)} is missing: copy it back, or create new tokens with `taskd token create`"
         )
     if config.api.listen and not config.api.certificate and not key_path(config).with_name(CERTIFICATE_NAME).exists():
-        missing.append("a new HTTPS certificate will be generated: other machines need new access files")
-    return missing
+        warnings.append("a new HTTPS certificate will be generated: other machines need new access files")
+    return warnings
 
 
-def _copy(source: BackupFile, directory: Path) -> Path:
+def _extract_database(source: BackupFile, directory: Path) -> Path:
     """Extract the backup's database into a temporary file in `directory`, verify and sync it, and return its path."""
-    copy = directory / f"restoring-{secrets.token_hex(4)}"
+    extracted = directory / f"restoring-{secrets.token_hex(4)}"
     try:
-        with open(copy, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-            source.check(file)
+        with open(extracted, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+            source.verify(file)
             file.flush()
             os.fsync(file.fileno())
-        adopt(copy)
+        prepare_restored(extracted)
     except BaseException as error:
-        copy.unlink(missing_ok=True)
+        extracted.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            raise StoreError(f"cannot write {copy}: {error.strerror}") from None
+            raise StoreError(f"cannot write {extracted}: {error.strerror}") from None
         raise
-    return copy
+    return extracted
 
 
-def move_aside(database: Path) -> Path:
+def retire_database(database: Path) -> Path:
     """Rename a database and its write-ahead log so that it is not opened by mistake. Return the new path."""
     checkpoint(database)
     number = 1
-    while _has_files(aside := database.with_name(f"{database.name}.before-restore-{number}")):
+    while _has_files(target := database.with_name(f"{database.name}.before-restore-{number}")):
         number += 1
-    for part in reversed(_PARTS):
+    for suffix in reversed(_SUFFIXES):
         with contextlib.suppress(FileNotFoundError):
-            os.rename(f"{database}{part}", f"{aside}{part}")
-    return aside
+            os.rename(f"{database}{suffix}", f"{target}{suffix}")
+    return target
 
 
 def _has_files(database: Path) -> bool:
-    return any(os.path.exists(f"{database}{part}") for part in _PARTS)
+    return any(os.path.exists(f"{database}{suffix}") for suffix in _SUFFIXES)
 
 
 def make_durable(directory: Path, state_dir: Path) -> None:

@@ -10,16 +10,16 @@ from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.daemon.logs import log
-from taskd.daemon.relay.inbox import Inbox, Incoming
+from taskd.daemon.relay.inbox import Inbox, IncomingCall
 from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.protocol import messages as msg
 from taskd.transport.mesh import Mesh
 
 # The reader acknowledges after this many bytes, early enough that the sender never stalls.
-TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4
+ACK_BYTES_MIN = msg.RESPONSE_WINDOW_BYTES // 4
 FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so the client times out first.
 
-Answer = Callable[[ApiRequest], Awaitable[ApiResponse]]
+RequestHandler = Callable[[ApiRequest], Awaitable[ApiResponse]]
 CallMessage = msg.Request | msg.RequestPart | msg.Response | msg.ResponsePart | msg.Taken | msg.Abandon
 
 
@@ -27,7 +27,7 @@ class PeerLost(Unavailable):
     """The other node is not connected."""
 
 
-class BrokenOff(Unavailable):
+class ResponseAborted(Unavailable):
     """The other node aborted its response."""
 
 
@@ -37,15 +37,15 @@ class _OutgoingCall:
     Not a generator, because closing a generator that was never started would skip the cleanup.
     """
 
-    def __init__(self, release: Callable[[bool], None], taken: Callable[[int], object]) -> None:
+    def __init__(self, release: Callable[[bool], None], on_read: Callable[[int], object]) -> None:
         # Ends with None, or with an error if the response was interrupted.
         self.parts: asyncio.Queue[msg.Response | bytes | TaskdError | None] = asyncio.Queue()
         self.has_started = False
-        self.waiting_bytes = 0  # received but not yet read
+        self.buffered_bytes = 0  # received but not yet read
         self._unreported_bytes = 0  # read but not yet acknowledged
-        self._is_over = False
+        self._is_closed = False
         self._release = release
-        self._report_taken = taken
+        self._on_read = on_read
 
     def __aiter__(self) -> _OutgoingCall:
         return self
@@ -55,56 +55,56 @@ class _OutgoingCall:
 
         Consumed bytes are acknowledged periodically, which lets the sender send more.
         """
-        part = None if self._is_over else await self.parts.get()
+        part = None if self._is_closed else await self.parts.get()
         if isinstance(part, bytes):
-            self.waiting_bytes -= len(part)
+            self.buffered_bytes -= len(part)
             self._unreported_bytes += len(part)
-            if self._unreported_bytes >= TAKEN_BYTES_MIN:
-                self._report_taken(self._unreported_bytes)
+            if self._unreported_bytes >= ACK_BYTES_MIN:
+                self._on_read(self._unreported_bytes)
                 self._unreported_bytes = 0
             return part
-        self.end(is_whole=True)
+        self.close(is_complete=True)
         if part is None:
             raise StopAsyncIteration
         assert isinstance(part, TaskdError), part
         raise part
 
-    def end(self, *, is_whole: bool) -> None:
+    def close(self, *, is_complete: bool) -> None:
         """Stop reading and, unless `is_complete`, ask the other node to stop sending. Idempotent."""
-        self._is_over = True
-        self._release(is_whole)
+        self._is_closed = True
+        self._release(is_complete)
 
     async def aclose(self) -> None:
-        self.end(is_whole=False)
+        self.close(is_complete=False)
 
 
-async def _not_ready(request: ApiRequest) -> ApiResponse:
+async def _reject_while_starting(request: ApiRequest) -> ApiResponse:
     raise Unavailable("this node is starting")
 
 
-class Calls:
+class PeerCalls:
     """A node's incoming and outgoing calls."""
 
     def __init__(self, group: asyncio.TaskGroup, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._answer: Answer = _not_ready
+        self._handler: RequestHandler = _reject_while_starting
         self._group = group
         self._outgoing: dict[tuple[int, int], _OutgoingCall] = {}
-        self._inbox = Inbox(self._refuse)
-        self._last_call = 0
+        self._inbox = Inbox(self._reject)
+        self._last_call_id = 0
 
-    def serve(self, answer: Answer) -> None:
+    def serve(self, handler: RequestHandler) -> None:
         """Set the handler for incoming calls. Until it is set, calls are rejected."""
-        self._answer = answer
+        self._handler = handler
 
     @property
-    def open(self) -> int:
+    def open_count(self) -> int:
         """The number of calls in progress, in both directions."""
-        return len(self._outgoing) + self._inbox.open
+        return len(self._outgoing) + self._inbox.open_count
 
     # -- Outgoing calls ------------------------------------------------------------------------------------------------
 
-    async def ask(self, node_id: int, request: ApiRequest) -> ApiResponse:
+    async def send(self, node_id: int, request: ApiRequest) -> ApiResponse:
         """Send a request to another node and return its response. The caller must close any stream, even if unread.
 
         Raises:
@@ -114,41 +114,41 @@ class Calls:
         """
         if not msg.is_printable(request.caller.user):  # The other node would close the connection, with all its calls.
             raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
-        self._last_call += 1
-        call = self._last_call
-        asked = self._outgoing[node_id, call] = _OutgoingCall(
-            lambda is_whole: self._release(node_id, call, is_whole=is_whole),
+        self._last_call_id += 1
+        call_id = self._last_call_id
+        outgoing = self._outgoing[node_id, call_id] = _OutgoingCall(
+            lambda is_complete: self._release(node_id, call_id, is_complete=is_complete),
             lambda size_bytes: (
-                (node_id, call) in self._outgoing and self._mesh.send(node_id, msg.Taken(call, size_bytes))
+                (node_id, call_id) in self._outgoing and self._mesh.send(node_id, msg.Taken(call_id, size_bytes))
             ),
         )
         try:
-            await self._send_request(node_id, call, request)
+            await self._send_request(node_id, call_id, request)
             async with asyncio.timeout(FIRST_PART_TIMEOUT_S):
-                first = await asked.parts.get()
+                first = await outgoing.parts.get()
         except BaseException as error:
-            asked.end(is_whole=False)
+            outgoing.close(is_complete=False)
             if isinstance(error, TimeoutError):
                 raise Unavailable(f"node {node_id} did not respond") from None
             raise
         if isinstance(first, msg.Response) and not first.last:
-            return ApiResponse(first.status, first.content_type, stream=asked)
-        asked.end(is_whole=True)
+            return ApiResponse(first.status, first.content_type, stream=outgoing)
+        outgoing.close(is_complete=True)
         if isinstance(first, TaskdError):
             raise first
         assert isinstance(first, msg.Response), first
         return ApiResponse(first.status, first.content_type, first.body)
 
-    async def _send_request(self, node_id: int, call: int, request: ApiRequest) -> None:
+    async def _send_request(self, node_id: int, call_id: int, request: ApiRequest) -> None:
         """Send a request, splitting a large body into chunks with backpressure. Raises PeerLost."""
         target = request.path + ("?" + urlencode(request.query) if request.query else "")
         body = request.body
         caller = request.caller
-        sent = msg.CHUNK_BYTES_MAX
-        first = body[:sent]
-        is_last = len(body) <= sent
+        sent_bytes = msg.CHUNK_BYTES_MAX
+        first = body[:sent_bytes]
+        is_last = len(body) <= sent_bytes
         message = msg.Request(
-            call,
+            call_id,
             caller.user,
             caller.is_admin,
             request.method,
@@ -164,15 +164,15 @@ class Calls:
             raise PeerLost("that machine is not connected")
         while not is_last:
             await self._mesh.drained(node_id)
-            part = body[sent : sent + msg.CHUNK_BYTES_MAX]
-            sent += len(part)
-            is_last = sent >= len(body)
-            self._mesh.send(node_id, msg.RequestPart(call, part, is_last))
+            part = body[sent_bytes : sent_bytes + msg.CHUNK_BYTES_MAX]
+            sent_bytes += len(part)
+            is_last = sent_bytes >= len(body)
+            self._mesh.send(node_id, msg.RequestPart(call_id, part, is_last))
 
-    def _release(self, node_id: int, call: int, *, is_whole: bool) -> None:
+    def _release(self, node_id: int, call_id: int, *, is_complete: bool) -> None:
         """Drop a call, and notify the other node if its response is incomplete."""
-        if self._outgoing.pop((node_id, call), None) is not None and not is_whole:
-            self._mesh.send(node_id, msg.Abandon(call, is_caller=True))
+        if self._outgoing.pop((node_id, call_id), None) is not None and not is_complete:
+            self._mesh.send(node_id, msg.Abandon(call_id, is_caller=True))
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
@@ -182,58 +182,60 @@ class Calls:
         `key_role` is the role of the key that the peer authenticated with.
         """
         incoming = self._inbox.get(node_id, message.call)
-        asked = self._outgoing.get((node_id, message.call))
+        outgoing = self._outgoing.get((node_id, message.call))
         match message:
             case msg.Request():
-                self._answer_if_complete(self._inbox.begin(node_id, message), key_role)
+                self._dispatch_if_complete(self._inbox.add(node_id, message), key_role)
             case msg.RequestPart():
-                self._answer_if_complete(self._inbox.add_part(node_id, message), key_role)
+                self._dispatch_if_complete(self._inbox.add_part(node_id, message), key_role)
             case msg.Taken() if incoming is not None:
-                incoming.ahead_bytes = max(0, incoming.ahead_bytes - message.size_bytes)
-                incoming.may_send.set()
+                incoming.unacked_bytes = max(0, incoming.unacked_bytes - message.size_bytes)
+                incoming.window_open.set()
             case msg.Abandon(is_caller=True) if incoming is not None:
                 self._inbox.cancel(incoming)
-            case msg.Abandon(is_caller=False) if asked is not None:
-                asked.parts.put_nowait(BrokenOff(f"node {node_id} aborted its response"))
-            case msg.Response() if asked is not None and not asked.has_started:
-                asked.has_started = True
-                asked.parts.put_nowait(message)
-            case msg.ResponsePart() if asked is not None and asked.has_started:
-                self._on_response_part(node_id, message, asked)
+            case msg.Abandon(is_caller=False) if outgoing is not None:
+                outgoing.parts.put_nowait(ResponseAborted(f"node {node_id} aborted its response"))
+            case msg.Response() if outgoing is not None and not outgoing.has_started:
+                outgoing.has_started = True
+                outgoing.parts.put_nowait(message)
+            case msg.ResponsePart() if outgoing is not None and outgoing.has_started:
+                self._on_response_part(node_id, message, outgoing)
 
-    def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _OutgoingCall) -> None:
+    def _on_response_part(self, node_id: int, message: msg.ResponsePart, outgoing: _OutgoingCall) -> None:
         """Queue a response part for the reader. The call fails if the sender ignores the flow control window."""
-        asked.waiting_bytes += len(message.body)
-        if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
-            self._release(node_id, message.call, is_whole=False)
-            asked.parts.put_nowait(Unavailable(f"node {node_id} sent more than was requested"))
+        outgoing.buffered_bytes += len(message.body)
+        if outgoing.buffered_bytes > msg.RESPONSE_WINDOW_BYTES + msg.CHUNK_BYTES_MAX:
+            self._release(node_id, message.call, is_complete=False)
+            outgoing.parts.put_nowait(Unavailable(f"node {node_id} sent more than was requested"))
             return
         if message.body:
-            asked.parts.put_nowait(message.body)
+            outgoing.parts.put_nowait(message.body)
         if message.last:
-            asked.parts.put_nowait(None)
+            outgoing.parts.put_nowait(None)
 
-    def peer_down(self, node_id: int) -> None:
+    def on_peer_down(self, node_id: int) -> None:
         """Fail all calls to and from a disconnected peer."""
-        for (peer, _), asked in self._outgoing.items():
+        for (peer, _), outgoing in self._outgoing.items():
             if peer == node_id:
-                asked.parts.put_nowait(PeerLost(f"the connection to node {node_id} was lost"))
-        self._inbox.peer_down(node_id)
+                outgoing.parts.put_nowait(PeerLost(f"the connection to node {node_id} was lost"))
+        self._inbox.on_peer_down(node_id)
 
     # -- Incoming calls ------------------------------------------------------------------------------------------------
 
-    def _answer_if_complete(self, incoming: Incoming | None, origin: msg.Role) -> None:
+    def _dispatch_if_complete(self, incoming: IncomingCall | None, origin: msg.Role) -> None:
         """Start handling a call. `incoming` is None if the call is still incomplete or was rejected."""
         if incoming is not None:
-            incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
+            incoming.task = task = self._group.create_task(self._handle_call(incoming, origin))
             # Use a callback, because a coroutine canceled before its first step never runs its `finally`.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
-    def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
+    def _reject(self, node_id: int, call_id: int, error: TaskdError) -> None:
         response = error_response(error)
-        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, last=True))
+        self._mesh.send(
+            node_id, msg.Response(call_id, response.status, response.content_type, response.body, last=True)
+        )
 
-    async def _answer_call(self, incoming: Incoming, origin: msg.Role) -> None:
+    async def _handle_call(self, incoming: IncomingCall, origin: msg.Role) -> None:
         """Turn a received call into an API request, handle it, and send the response back."""
         node_id = incoming.node_id
         message = incoming.request
@@ -255,22 +257,22 @@ class Calls:
             relayed_by=node_id,
         )
         try:
-            await self._send_response(incoming, await self._answer(request))
+            await self._send_response(incoming, await self._handler(request))
         except Exception as error:
             if not isinstance(error, TaskdError | OSError):
                 # A bug that affects one call. Other calls and the daemon continue.
                 log("error", "a call from another node failed", node=node_id, path=path, reason=repr(error))
             self._mesh.send(node_id, msg.Abandon(message.call, is_caller=False))  # The response is incomplete.
 
-    async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
+    async def _send_response(self, incoming: IncomingCall, response: ApiResponse) -> None:
         """Send a short response as one message, and a long or streamed one in parts followed by an empty part."""
         node_id = incoming.node_id
-        call = incoming.request.call
+        call_id = incoming.request.call
         stream = response.stream
-        is_whole = stream is None and len(response.body) <= msg.CHUNK_BYTES_MAX
-        body = response.body if is_whole else b""
-        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))
-        if is_whole:
+        is_complete = stream is None and len(response.body) <= msg.CHUNK_BYTES_MAX
+        body = response.body if is_complete else b""
+        self._mesh.send(node_id, msg.Response(call_id, response.status, response.content_type, body, is_complete))
+        if is_complete:
             return
         if stream is None:
             await self._send_parts(incoming, response.body)
@@ -280,15 +282,15 @@ class Calls:
                     await self._send_parts(incoming, part)
             finally:
                 await close_stream(stream)
-        self._mesh.send(node_id, msg.ResponsePart(call, b"", last=True))
+        self._mesh.send(node_id, msg.ResponsePart(call_id, b"", last=True))
 
-    async def _send_parts(self, incoming: Incoming, body: bytes) -> None:
+    async def _send_parts(self, incoming: IncomingCall, body: bytes) -> None:
         """Send response bytes, with backpressure from both the reader and the connection."""
         for start in range(0, len(body), msg.CHUNK_BYTES_MAX):
             part = body[start : start + msg.CHUNK_BYTES_MAX]
-            while incoming.ahead_bytes and incoming.ahead_bytes + len(part) > msg.ANSWER_BYTES_AHEAD_MAX:
-                incoming.may_send.clear()
-                await incoming.may_send.wait()
-            incoming.ahead_bytes += len(part)
+            while incoming.unacked_bytes and incoming.unacked_bytes + len(part) > msg.RESPONSE_WINDOW_BYTES:
+                incoming.window_open.clear()
+                await incoming.window_open.wait()
+            incoming.unacked_bytes += len(part)
             await self._mesh.drained(incoming.node_id)
             self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, last=False))

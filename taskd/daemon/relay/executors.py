@@ -12,36 +12,36 @@ from contextlib import suppress
 
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
-from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.calls import PeerCalls
 from taskd.errors import TaskdError
 
 PREFIX = "/internal/executors/"
 # If the request is lost, the worker's processes exit on their own a minute later.
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 
 
-class ExecutorEnds:
+class ExecutorShutdown:
     """Sends and handles Executor shutdown requests. `stop_local` is None if this node is not a worker."""
 
-    def __init__(self, calls: Calls, end_here: Callable[[str], None] | None) -> None:
+    def __init__(self, calls: PeerCalls, stop_local: Callable[[str], None] | None) -> None:
         self._calls = calls
-        self._end_here = end_here
+        self._stop_local = stop_local
 
-    async def end(self, executor_id: str, other_workers: Iterable[int]) -> None:
+    async def stop_processes(self, executor_id: str, other_workers: Iterable[int]) -> None:
         """Stop the Executor's processes on this node and on the workers with these node IDs."""
         request = ApiRequest("DELETE", PREFIX + executor_id, {}, Caller("", is_admin=False))
-        self.answer(request)
-        await asyncio.gather(*(self._ask(worker, request) for worker in other_workers))
+        self.handle_request(request)
+        await asyncio.gather(*(self._notify_worker(worker, request) for worker in other_workers))
 
-    def answer(self, request: ApiRequest) -> ApiResponse:
+    def handle_request(self, request: ApiRequest) -> ApiResponse:
         """Handle the request on the worker."""
-        if self._end_here is not None:
-            self._end_here(request.path.removeprefix(PREFIX))
+        if self._stop_local is not None:
+            self._stop_local(request.path.removeprefix(PREFIX))
         return ApiResponse(body=b"{}")
 
-    async def _ask(self, worker: int, request: ApiRequest) -> None:
+    async def _notify_worker(self, worker: int, request: ApiRequest) -> None:
         """Send the request to one worker. Best effort, because idle processes also exit on their own."""
         with suppress(TaskdError, TimeoutError):
-            response = await asyncio.wait_for(self._calls.ask(worker, request), ANSWER_S)
+            response = await asyncio.wait_for(self._calls.send(worker, request), RESPONSE_TIMEOUT_S)
             if response.stream is not None:
                 await close_stream(response.stream)

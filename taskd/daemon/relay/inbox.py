@@ -23,7 +23,7 @@ BODIES_BYTES_MAX = 256 << 20  # The same total for all peers. Decoded JSON takes
 BODY_STALE_S = 5.0
 
 
-class Incoming:
+class IncomingCall:
     """A call from a peer: its body as it arrives, then the task that handles it."""
 
     def __init__(self, node_id: int, request: msg.Request) -> None:
@@ -34,67 +34,69 @@ class Incoming:
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
         self.task: asyncio.Task[None] | None = None
-        self.ahead_bytes = 0  # response bytes sent but not yet read
-        self.may_send = asyncio.Event()
+        self.unacked_bytes = 0  # response bytes sent but not yet read
+        self.window_open = asyncio.Event()
 
 
 class Inbox:
     """The incoming calls of all peers. `reject` is called with the error for each call that is not handled."""
 
-    def __init__(self, refuse: Callable[[int, int, TaskdError], None]) -> None:
-        self._refuse = refuse
-        self._calls: dict[int, dict[int, Incoming]] = {}
-        self._unfinished: dict[Incoming, None] = {}  # oldest first
-        self.open = 0  # the number of calls in progress
+    def __init__(self, reject: Callable[[int, int, TaskdError], None]) -> None:
+        self._reject = reject
+        self._calls: dict[int, dict[int, IncomingCall]] = {}
+        self._incomplete: dict[IncomingCall, None] = {}  # oldest first
+        self.open_count = 0  # the number of calls in progress
         self._size_bytes = 0
 
-    def get(self, node_id: int, call: int) -> Incoming | None:
-        return self._calls.get(node_id, {}).get(call)
+    def get(self, node_id: int, call_id: int) -> IncomingCall | None:
+        return self._calls.get(node_id, {}).get(call_id)
 
-    def begin(self, node_id: int, request: msg.Request) -> Incoming | None:
+    def add(self, node_id: int, request: msg.Request) -> IncomingCall | None:
         """Add a new call. Returns it if it is complete."""
         calls = self._calls.get(node_id, {})
         if request.call in calls:
             return None  # A call ID must not be reused, so there is no way to respond.
-        if len(calls) >= CALLS_PER_PEER_MAX or self.open >= CALLS_MAX:
-            whose = (
-                f"{len(calls)} calls from this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls from other nodes"
+        if len(calls) >= CALLS_PER_PEER_MAX or self.open_count >= CALLS_MAX:
+            description = (
+                f"{len(calls)} calls from this node"
+                if self.open_count < CALLS_MAX
+                else f"{CALLS_MAX} calls from other nodes"
             )
-            self._refuse(node_id, request.call, Overloaded(f"{whose} are in progress"))
+            self._reject(node_id, request.call, Overloaded(f"{description} are in progress"))
             return None
-        incoming = Incoming(node_id, request)
+        incoming = IncomingCall(node_id, request)
         self._calls.setdefault(node_id, {})[request.call] = incoming
-        self.open += 1
+        self.open_count += 1
         if not request.last:
             loop = asyncio.get_running_loop()
-            incoming.timer = loop.call_later(BODY_TIMEOUT_S, self._give_up, incoming, TooSlow())
-            self._unfinished[incoming] = None
-        return self._admit_bytes(incoming, len(request.body), is_whole=request.last)
+            incoming.timer = loop.call_later(BODY_TIMEOUT_S, self._abort, incoming, TooSlow())
+            self._incomplete[incoming] = None
+        return self._admit_bytes(incoming, len(request.body), is_complete=request.last)
 
-    def add_part(self, node_id: int, part: msg.RequestPart) -> Incoming | None:
+    def add_part(self, node_id: int, part: msg.RequestPart) -> IncomingCall | None:
         """Append to a call's body. Returns the call if it is complete."""
         incoming = self.get(node_id, part.call)
-        if incoming is None or incoming not in self._unfinished:
+        if incoming is None or incoming not in self._incomplete:
             return None
         if not isinstance(incoming.body, bytearray):
             incoming.body = bytearray(incoming.body)
         incoming.body += part.body
-        return self._admit_bytes(incoming, len(part.body), is_whole=part.last)
+        return self._admit_bytes(incoming, len(part.body), is_complete=part.last)
 
-    def _admit_bytes(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
+    def _admit_bytes(self, incoming: IncomingCall, added_bytes: int, *, is_complete: bool) -> IncomingCall | None:
         """Count received bytes, and reject the call if they exceed a limit. Returns the call if it is complete."""
-        incoming.size_bytes += by_bytes
-        self._size_bytes += by_bytes
+        incoming.size_bytes += added_bytes
+        self._size_bytes += added_bytes
         error = self._enforce_limits(incoming) if incoming.size_bytes else None
         if error is not None:
-            self._give_up(incoming, error)
+            self._abort(incoming, error)
             return None
-        if not is_whole:
+        if not is_complete:
             return None
         self._stop_receiving(incoming)
         return incoming
 
-    def _enforce_limits(self, incoming: Incoming) -> TaskdError | None:
+    def _enforce_limits(self, incoming: IncomingCall) -> TaskdError | None:
         """Return an error if this call exceeds a size limit.
 
         If the global limit is exceeded, stale incomplete calls are dropped first.
@@ -104,19 +106,19 @@ class Inbox:
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:
             return Overloaded("this node's pending requests exceed the total size limit", advice="try again later")
         while self._size_bytes > BODIES_BYTES_MAX:
-            oldest = next(iter(self._unfinished), incoming)
+            oldest = next(iter(self._incomplete), incoming)
             age_s = asyncio.get_running_loop().time() - oldest.started_at
-            full = Overloaded("the pending requests exceed the total size limit", advice="try again later")
+            overloaded = Overloaded("the pending requests exceed the total size limit", advice="try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
-                return full
-            self._give_up(oldest, full)
+                return overloaded
+            self._abort(oldest, overloaded)
         return None
 
-    def _give_up(self, incoming: Incoming, error: TaskdError) -> None:
+    def _abort(self, incoming: IncomingCall, error: TaskdError) -> None:
         self.remove(incoming)
-        self._refuse(incoming.node_id, incoming.request.call, error)
+        self._reject(incoming.node_id, incoming.request.call, error)
 
-    def remove(self, incoming: Incoming) -> None:
+    def remove(self, incoming: IncomingCall) -> None:
         """Remove a finished or abandoned call. Idempotent."""
         calls = self._calls.get(incoming.node_id, {})
         if calls.get(incoming.request.call) is not incoming:
@@ -125,23 +127,23 @@ class Inbox:
         if not calls:
             del self._calls[incoming.node_id]
         self._stop_receiving(incoming)
-        self.open -= 1
+        self.open_count -= 1
         self._size_bytes -= incoming.size_bytes
 
-    def _stop_receiving(self, incoming: Incoming) -> None:
+    def _stop_receiving(self, incoming: IncomingCall) -> None:
         """Stop waiting for the rest of this call's body."""
-        self._unfinished.pop(incoming, None)
+        self._incomplete.pop(incoming, None)
         if incoming.timer is not None:
             incoming.timer.cancel()
             incoming.timer = None
 
-    def cancel(self, incoming: Incoming) -> None:
+    def cancel(self, incoming: IncomingCall) -> None:
         """Remove a call that its caller abandoned, and cancel its handler."""
         self.remove(incoming)
         if incoming.task is not None:
             incoming.task.cancel()
 
-    def peer_down(self, node_id: int) -> None:
+    def on_peer_down(self, node_id: int) -> None:
         """Cancel all calls from a disconnected peer."""
         for incoming in list(self._calls.get(node_id, {}).values()):
             self.cancel(incoming)

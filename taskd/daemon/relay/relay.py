@@ -11,22 +11,22 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from taskd.api.bodies import LINES, read_error
-from taskd.api.dispatch import says_no_leader
-from taskd.api.endpoints.cluster import leader_changed
-from taskd.api.endpoints.wait import shortened
+from taskd.api.bodies import NDJSON, read_error
+from taskd.api.dispatch import is_no_leader_response
+from taskd.api.endpoints.cluster import encode_leader_changed_event
+from taskd.api.endpoints.wait import with_remaining_wait
 from taskd.api.routes import find_route
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.api.streams import close_stream
-from taskd.daemon.relay.calls import BrokenOff, Calls, PeerLost
-from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.relay.calls import PeerCalls, PeerLost, ResponseAborted
+from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.shell import Shell
 from taskd.errors import NoLeader, Stopping, Unavailable
 
 LEADER_WAIT_S = 10.0  # Longer than any failover. After that, the client gets NoLeader.
-PAUSE_FIRST_S = 0.05  # Delay before retrying the same leader. It doubles each time.
-PAUSE_MAX_S = 0.5
-END_WAIT_S = 2.0  # How long to wait for a new leader after an event stream ends, in case its sender was deposed.
+BACKOFF_INITIAL_S = 0.05  # Delay before retrying the same leader. It doubles each time.
+BACKOFF_S_MAX = 0.5
+STREAM_END_WAIT_S = 2.0  # How long to wait for a new leader after an event stream ends, in case its sender was deposed.
 
 # Matches the lines to deduplicate: a task's result, and the list of accepted tasks. Lines with counts can repeat, so
 # they do not match.
@@ -38,16 +38,16 @@ class Relay:
     """Forwards local clients' requests to the leader. `handle_locally` is used if this node is the leader."""
 
     def __init__(
-        self, shell: Shell, calls: Calls, answer_locally: Callable[[ApiRequest], Awaitable[ApiResponse]]
+        self, shell: Shell, calls: PeerCalls, handle_locally: Callable[[ApiRequest], Awaitable[ApiResponse]]
     ) -> None:
         self.shell = shell
         self.calls = calls
-        self.answer_locally = answer_locally
+        self.handle_locally = handle_locally
 
-    async def ask(self, request: ApiRequest) -> ApiResponse:
+    async def forward(self, request: ApiRequest) -> ApiResponse:
         """Return the leader's response. Raises NoLeader after ten seconds without one, Unavailable, Stopping."""
         relayed = _RelayedRequest(self, request)
-        response = await relayed.answer()
+        response = await relayed.send()
         if response.stream is None:
             return response
         parts = _stream_across_leaders(relayed, response)
@@ -64,17 +64,17 @@ class _RelayedRequest:
         self._relay = relay
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
-        self._give_up_at: float | None = None
-        self._pause_s = PAUSE_FIRST_S
-        self._last_asked: object = None
-        self._broken_off_by: object = None  # never retried
+        self._deadline: float | None = None
+        self._backoff_s = BACKOFF_INITIAL_S
+        self._last_tried_leadership: object = None
+        self._aborted_leadership: object = None  # never retried
 
     @property
     def _leadership(self) -> object:
         """The current leader and term, as an opaque value that changes with each election."""
         return (self.shell.leader, self.shell.term)
 
-    async def answer(self) -> ApiResponse:
+    async def send(self) -> ApiResponse:
         """Send the request to the leader, retrying until it or a later leader responds.
 
         On each retry, the request's wait time is reduced by the time since it arrived. Raises NoLeader, Unavailable,
@@ -83,56 +83,58 @@ class _RelayedRequest:
         while True:
             started_at = self._clock()
             request = self.request
-            if self._last_asked is not None:
-                request = shortened(request, started_at - self._started_at)
-            self._last_asked = self._leadership
-            response = await self._ask_once(request) if self._last_asked != self._broken_off_by else None
+            if self._last_tried_leadership is not None:
+                request = with_remaining_wait(request, started_at - self._started_at)
+            self._last_tried_leadership = self._leadership
+            response = (
+                await self._send_once(request) if self._last_tried_leadership != self._aborted_leadership else None
+            )
             if response is not None:
-                self._give_up_at = None  # If a stream breaks later, the timeout starts over.
+                self._deadline = None  # If a stream breaks later, the timeout starts over.
                 return response
             if self.shell.exited.done():
                 raise Stopping()
-            await self._wait(started_at)
+            await self._wait_before_retry(started_at)
 
-    async def _ask_once(self, request: ApiRequest) -> ApiResponse | None:
+    async def _send_once(self, request: ApiRequest) -> ApiResponse | None:
         """Send the request to the current leader. Return None if there is none, it was deposed, or the call failed."""
         leader = self.shell.leader
         try:
             if leader is None:
                 return None
             if leader == self.shell.node.info.node_id:
-                response = await self._relay.answer_locally(request)
+                response = await self._relay.handle_locally(request)
             else:
-                response = await self._relay.calls.ask(leader, request)
+                response = await self._relay.calls.send(leader, request)
         except PeerLost:
             return None
-        except BrokenOff:
+        except ResponseAborted:
             # The cause may be a bug in the leader, which a retry would only trigger again.
-            self._broken_off_by = self._last_asked
+            self._aborted_leadership = self._last_tried_leadership
             return None
-        return None if says_no_leader(response) else response
+        return None if is_no_leader_response(response) else response
 
-    async def _wait(self, started_at: float) -> None:
+    async def _wait_before_retry(self, started_at: float) -> None:
         """Wait for a new leader, or back off before retrying the same one."""
         now = self._clock()
         # If the request ran for a long time before failing, treat this as a new failure with the full timeout.
-        if self._give_up_at is None or now - started_at > LEADER_WAIT_S:
-            self._give_up_at = now + LEADER_WAIT_S
-            self._pause_s = PAUSE_FIRST_S
-        left_s = self._give_up_at - now
-        if left_s <= 0:
+        if self._deadline is None or now - started_at > LEADER_WAIT_S:
+            self._deadline = now + LEADER_WAIT_S
+            self._backoff_s = BACKOFF_INITIAL_S
+        remaining_s = self._deadline - now
+        if remaining_s <= 0:
             raise NoLeader()
-        if self._leadership != self._last_asked:
+        if self._leadership != self._last_tried_leadership:
             return
-        may_ask_again = self.shell.leader is not None and self._last_asked != self._broken_off_by
-        await self.shell.subscriptions.wait_for_leader(min(self._pause_s, left_s) if may_ask_again else left_s)
-        self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
+        can_retry = self.shell.leader is not None and self._last_tried_leadership != self._aborted_leadership
+        await self.shell.subscriptions.wait_for_leader(min(self._backoff_s, remaining_s) if can_retry else remaining_s)
+        self._backoff_s = min(2 * self._backoff_s, BACKOFF_S_MAX)
 
     async def has_leader_changed(self) -> bool:
         """Whether the leader changed since the request was last sent. Waits briefly for a change."""
-        if self._leadership == self._last_asked and not self.shell.exited.done():
-            await self.shell.subscriptions.wait_for_leader(END_WAIT_S)
-        return self._leadership != self._last_asked and not self.shell.exited.done()
+        if self._leadership == self._last_tried_leadership and not self.shell.exited.done():
+            await self.shell.subscriptions.wait_for_leader(STREAM_END_WAIT_S)
+        return self._leadership != self._last_tried_leadership and not self.shell.exited.done()
 
 
 async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
@@ -143,7 +145,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
     """
     route, _ = find_route(relayed.request.method, relayed.request.path)
     is_event_stream = route.resumes == "events"
-    results = _ResultDeduplicator() if route.resumes == "results" and response.content_type == LINES else None
+    results = _ResultDeduplicator() if route.resumes == "results" and response.content_type == NDJSON else None
     can_resume = is_event_stream or results is not None
     source = response.stream
     has_started = False
@@ -163,15 +165,15 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
                         return
                 elif results is None or not results.has_ended_early:
                     return
-            except (PeerLost, BrokenOff):
+            except (PeerLost, ResponseAborted):
                 if has_started and not can_resume:
                     raise
 
             await close_stream(source)
-            response = await relayed.answer()
+            response = await relayed.send()
             if response.stream is None:
                 if results is None and response.status != 200:
-                    raise error_of(response)
+                    raise error_from_response(response)
                 yield response.body if results is None else response.body + b"\n"  # An error is the last line.
                 return
             source = response.stream
@@ -188,7 +190,7 @@ def _leader_change_event(relayed: _RelayedRequest) -> bytes:
     shell = relayed.shell
     if shell.leader is None or shell.term is None:
         return b""
-    return leader_changed(relayed.request, shell.leader, shell.term.epoch, shell.utc())
+    return encode_leader_changed_event(relayed.request, shell.leader, shell.term.epoch, shell.utc())
 
 
 class _ResultDeduplicator:
@@ -198,37 +200,37 @@ class _ResultDeduplicator:
         self.has_ended_early = False  # whether the last line was an Unavailable error
         self._sent_ids: set[bytes] = set()  # IDs of the forwarded lines
         self._is_first_leader = True  # The first leader's lines cannot be duplicates.
-        self._half_line = b""
+        self._partial_line = b""
 
     def restart(self) -> None:
         """Prepare for a response from another leader."""
         self._is_first_leader = False
         self.has_ended_early = False
-        self._half_line = b""
+        self._partial_line = b""
 
     def take_new_lines(self, part: bytes) -> bytes:
         """Take the next part of the stream, and return the complete lines that the client has not received yet.
 
         An Unavailable error is not forwarded. It sets `has_ended_early`, so that the request is retried.
         """
-        data = self._half_line + part
+        data = self._partial_line + part
         end = data.rfind(b"\n") + 1
         lines = data[:end]
-        self._half_line = data[end:]
+        self._partial_line = data[end:]
         error_line = _ERROR_LINE.search(lines)
         if error_line is not None and read_error(error_line[0]).error.code == Unavailable.code:
             self.has_ended_early = True
             lines = lines[: error_line.start()]
         if not self._is_first_leader:
-            return b"".join(line for line in lines.splitlines(keepends=True) if self._note_if_new(line))
+            return b"".join(line for line in lines.splitlines(keepends=True) if self._record_if_new(line))
         self._sent_ids.update(_LINE_ID.findall(lines))
         return lines
 
-    def _note_if_new(self, line: bytes) -> bool:
+    def _record_if_new(self, line: bytes) -> bool:
         """Record a line's ID and return whether it was new. A line without an ID always counts as new."""
-        found = _LINE_ID.match(line)
-        if found is None:
+        id_match = _LINE_ID.match(line)
+        if id_match is None:
             return True
-        is_new = found[0] not in self._sent_ids
-        self._sent_ids.add(found[0])
+        is_new = id_match[0] not in self._sent_ids
+        self._sent_ids.add(id_match[0])
         return is_new

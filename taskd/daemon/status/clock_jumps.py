@@ -9,7 +9,7 @@ JUMP_S_MIN = 10.0
 ACCEPTED_AFTER_S = 600.0  # A jump that persists this long was probably a correction.
 
 
-class ClockJumps:
+class ClockJumpDetector:
     """Compares UTC with the monotonic clock. An offset is UTC minus the monotonic time, in seconds."""
 
     def __init__(self, offset_s: float) -> None:

@@ -18,7 +18,7 @@ from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.problems import NO_LEADER
 from taskd.transport.dial_errors import DialCause
 from taskd.transport.mesh import PeerView
-from taskd.transport.refused_nodes import VERSION_ADVICE
+from taskd.transport.rejected_nodes import VERSION_ADVICE
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.values import format_duration
 
@@ -27,9 +27,9 @@ RECONNECT_S = 10.0  # Time for a node to restart or find a new leader before it 
 STOPPED_S = 600.0  # Grace period for a cleanly stopped worker, whose machine may be rebooting.
 # Delay before reporting a deadlock. A parent that submits a task and keeps computing often finishes sooner.
 DEADLOCK_S = 15.0
-NAMED_MAX = 5
+NAMES_LISTED_MAX = 5
 STAGES = {"catching_up": "catching up"}
-ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
+SINGLE_DISK_MESSAGE = "no standby is in sync, so accepted tasks are on one disk only"
 _NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the worker's log")
 # The text and the advice for each symptom of a StalledTask.
 SYMPTOMS = {
@@ -45,7 +45,7 @@ SYMPTOMS = {
     ),
 }
 
-Found = tuple[int | None, Problem]  # the affected node's ID, or None for the whole cluster
+NodeProblem = tuple[int | None, Problem]  # the affected node's ID, or None for the whole cluster
 
 
 class ClusterProblems:
@@ -64,11 +64,11 @@ class ClusterProblems:
         self._files_problems = files_problems
         self._leads_since: float | None = None  # monotonic
 
-    def find_slowly(self) -> list[Found]:
+    def find_expensive(self) -> list[NodeProblem]:
         """Find task and schedule problems, which are costly to compute. Call this every few seconds."""
         scheduler = self._shell.node.scheduler
         if scheduler is not None:
-            self._views.note_peers()
+            self._views.record_peers_seen()
         if scheduler is None or scheduler.leader is None or not self._shell.leads:
             self._leads_since = None
             return []
@@ -82,20 +82,20 @@ class ClusterProblems:
             *(() if self._shell.was_commit_late else _stalled_tasks(leader, now_utc)),
             *_failing_workers(leader),
             *_deferred_failures(leader),
-            *_overdue_copies(leader),
+            *_overdue_snapshots(leader),
             *_states_on_drained_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_utc),
         ]
 
-    def find(self) -> Iterator[Found]:
+    def find(self) -> Iterator[NodeProblem]:
         """Find the cheap problems (leader, nodes and replication), most urgent first."""
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, self._no_leader(scheduler)
         elif scheduler is not None and self._shell.leads:
-            if (refusal := self._views.refusal()) is not None:
-                yield None, refusal
+            if (rejection := self._views.refusal()) is not None:
+                yield None, rejection
             yield from self._no_usable_worker(scheduler)
             yield from self._missing_replicas(scheduler)
             yield from self._lost_nodes(scheduler)
@@ -106,31 +106,31 @@ class ClusterProblems:
 
     def _no_leader(self, scheduler: Scheduler | None) -> Problem:
         causes = self._views.dial_causes()
-        is_waiting = scheduler is not None and scheduler.election.other_versions.why_not_claim(monotonic())
+        is_waiting = scheduler is not None and scheduler.election.other_versions.claim_blocked_reason(monotonic())
         advice = VERSION_ADVICE if is_waiting else _advice_without_leader(causes)
-        return Problem(NO_LEADER, self._views.why_nobody_leads(), advice)
+        return Problem(NO_LEADER, self._views.no_leader_reason(), advice)
 
-    def _no_usable_worker(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _no_usable_worker(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         workers = [worker for worker in scheduler.registry if worker.is_connected]
         if not workers:
             yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")
         elif all(worker.drain_reason is not None for worker in workers):
-            names = short_list([it.name for it in workers], NAMED_MAX)
+            names = short_list([it.name for it in workers], NAMES_LISTED_MAX)
             text = f"every connected worker is drained ({names}): no task can start"
             yield None, Problem("no_worker", text, f"taskd node resume {workers[0].name}")
 
-    def _missing_replicas(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _missing_replicas(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         """Report that no standby is in sync with the tasks, and that archives may be missing on a scheduler."""
         others = [view for view in self._views.schedulers() if view.replication != "leading"]
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
             # While tasks are rejected, it would be wrong to say that they are on one disk.
-            what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
-            yield None, Problem("single_replica", f"{what} ({stages})", "taskd cluster status")
+            summary = SINGLE_DISK_MESSAGE if self._views.refusal() is None else "no standby is in sync"
+            yield None, Problem("single_replica", f"{summary} ({stages})", "taskd cluster status")
         for node_id, text in self._files_problems().items():
             yield node_id, Problem("file_replication", text, "run `taskd doctor` on each scheduler")
 
-    def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _lost_nodes(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         """Report workers and schedulers that should be connected but have been away for RECONNECT_S.
 
         Stopped and drained workers are excluded. A new leader first gives all nodes that long to find it.
@@ -154,7 +154,7 @@ class ClusterProblems:
             if abs(self._shell.utc() - seen_utc) >= RECONNECT_S:
                 yield node_id, Problem("node_lost", "not connected", advice, since_utc=seen_utc)
 
-    def _stopped_workers(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _stopped_workers(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         """Report workers that were stopped cleanly and have not come back."""
         if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
             return
@@ -172,7 +172,7 @@ class ClusterProblems:
                     Problem("node_lost", "stopped, and has not come back", advice, since_utc=worker.seen_utc),
                 )
 
-    def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
+    def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
         """Report the nodes that keep losing their connection.
 
         This uses the same kind as a lost node, so that a longer outage is not announced as a new problem.
@@ -185,20 +185,20 @@ class ClusterProblems:
             if scheduler.flaps.is_flapping(node_id, now):
                 yield node_id, Problem("node_lost", "keeps losing its connection", advice)
 
-    def _other_versions(self) -> Iterator[Found]:
-        own = self._shell.node.info.version
+    def _other_versions(self) -> Iterator[NodeProblem]:
+        local_version = self._shell.node.info.version
         for peer in self._peers():
-            if peer.node.version != own:
-                text = f"this node runs version {peer.node.version}, but the leader runs version {own}"
+            if peer.node.version != local_version:
+                text = f"this node runs version {peer.node.version}, but the leader runs version {local_version}"
                 yield peer.node.node_id, Problem("other_version", text, VERSION_ADVICE)
 
-    def _clock_offsets(self) -> Iterator[Found]:
-        own = self._shell.node.info.name  # Identify this node, because the user may have queried another one.
+    def _clock_offsets(self) -> Iterator[NodeProblem]:
+        local_name = self._shell.node.info.name  # Identify this node, because the user may have queried another one.
         for peer in self._peers():
             offset_s = peer.clock_offset_s or 0.0
             if abs(offset_s) > CLOCK_OFFSET_S_MAX:
-                side = "ahead of" if offset_s > 0 else "behind"
-                text = f"the clock is {format_duration(abs(offset_s))} {side} that of {own}"
+                direction = "ahead of" if offset_s > 0 else "behind"
+                text = f"the clock is {format_duration(abs(offset_s))} {direction} that of {local_name}"
                 advice = "on both machines: sudo timedatectl set-ntp true"
                 yield peer.node.node_id, Problem("clock_offset", text, advice)
 
@@ -210,13 +210,13 @@ def _workers_in_service(scheduler: Scheduler) -> Iterator[KnownWorker]:
             yield worker
 
 
-def _deadlocks(leader: Leader, now_utc: float) -> Iterator[Found]:
+def _deadlocks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     """Report tasks that have waited DEADLOCK_S for capacity held by the very tasks that submitted them."""
     for deadlock in find_deadlocks(leader):
         if now_utc < deadlock.since_utc + DEADLOCK_S:
             continue
         if deadlock.cap is None:
-            cause = f"hold the slots or resources that they need, on {short_list(deadlock.workers, NAMED_MAX)}"
+            cause = f"hold the slots or resources that they need, on {short_list(deadlock.workers, NAMES_LISTED_MAX)}"
             remedy = "add a worker"
         elif deadlock.cap[0] == "user":
             cause = "hold all that user_max allows"
@@ -233,7 +233,7 @@ def _deadlocks(leader: Leader, now_utc: float) -> Iterator[Found]:
         yield None, Problem("deadlock", text, advice, subject=deadlock.owner, since_utc=deadlock.since_utc)
 
 
-def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[Found]:
+def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     for idle in idle_reservations(leader, now_utc):
         slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
         text = f"{slots} idle while tasks wait, because this worker is being emptied for a task of {idle.owner}"
@@ -241,7 +241,7 @@ def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[Found]:
         yield idle.node_id, Problem("idle_reservation", text, advice, since_utc=idle.since_utc)
 
 
-def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
+def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     """Report tasks that do not start or make no progress, one problem per machine and owner.
 
     A full file store is attributed to the leader, not the worker.
@@ -260,7 +260,7 @@ def _stalled_tasks(leader: Leader, now_utc: float) -> Iterator[Found]:
         yield leader.term.node_id if stalled.symptom == "store_full" else stalled.node_id, problem
 
 
-def _deferred_failures(leader: Leader) -> Iterator[Found]:
+def _deferred_failures(leader: Leader) -> Iterator[NodeProblem]:
     """Report each disconnected worker whose tasks are waiting instead of failing."""
     tasks = leader.task_cache.deferred.values()
     counts = Counter(worker for task in tasks for worker in leader.deferred_failures.awaited_workers(task))
@@ -276,24 +276,26 @@ def _deferred_failures(leader: Leader) -> Iterator[Found]:
         yield worker.node_id, Problem("deferred_failure", text, advice)
 
 
-def _overdue_copies(leader: Leader) -> Iterator[Found]:
+def _overdue_snapshots(leader: Leader) -> Iterator[NodeProblem]:
     """Report `resume` tasks that have no recent snapshot, one problem per worker and owner."""
-    tasks = {(it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.with_copy_problems()}
+    tasks = {
+        (it.record.attempts[-1].worker, it.spec.owner): it for it in leader.lifecycle.tasks_with_snapshot_problems()
+    }
     for (node_id, owner), task in tasks.items():
         text = f"a task of {owner} with --resume has no recent snapshot, so its work would be lost with this machine"
         advice = (
             "free some space if it is low. Otherwise let the program write scratch files to $TMPDIR, or send data with "
             f"--data. See also: taskd show {id_text(task.id)}"
         )
-        detail = leader.lifecycle.copy_problem(task)
+        detail = leader.lifecycle.snapshot_problem(task)
         yield node_id, Problem("no_snapshot", text, advice, subject=owner, detail=detail, owner=owner)
 
 
-def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
+def _states_on_drained_workers(leader: Leader) -> Iterator[NodeProblem]:
     """Report tasks that would wait forever because the worker with their newest state is drained."""
     for side_queue in leader.task_cache.queue.side_queues():
         task = side_queue.first()
-        worker = leader.rules.awaited_by(task) if task is not None else None
+        worker = leader.rules.awaited_worker(task) if task is not None else None
         if task is not None and worker is not None and worker.drain_reason is not None:
             owner = task.spec.owner
             text = (
@@ -305,12 +307,12 @@ def _states_on_drained_workers(leader: Leader) -> Iterator[Found]:
             yield worker.node_id, Problem("no_snapshot", text, advice, subject=f"{owner}, waiting", owner=owner)
 
 
-def _failing_workers(leader: Leader) -> Iterator[Found]:
+def _failing_workers(leader: Leader) -> Iterator[NodeProblem]:
     """Report workers on which an owner's tasks keep failing, one problem per worker and owner.
 
     The task's type and error are private, so they go in the detail.
     """
-    for failing in leader.failing_workers.listed():
+    for failing in leader.failing_workers.reportable():
         text = f"{'tasks of a sweep' if failing.is_sweep else 'calls'} of {failing.owner} fail here"
         if failing.succeeds_elsewhere:
             text += ", but succeed on other workers"
@@ -324,7 +326,7 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
         yield failing.node_id, problem
 
 
-def _unknown_tasks(leader: Leader) -> Iterator[Found]:
+def _unknown_tasks(leader: Leader) -> Iterator[NodeProblem]:
     for worker in leader.registry:
         if worker.is_connected and worker.foreign_attempts:
             count = "a task" if len(worker.foreign_attempts) == 1 else f"{len(worker.foreign_attempts):,} tasks"
@@ -333,13 +335,13 @@ def _unknown_tasks(leader: Leader) -> Iterator[Found]:
             yield worker.node_id, Problem("unknown_tasks", text, advice)
 
 
-def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[Found]:
+def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     """Report schedules that cannot run.
 
     There is one problem per owner, so that one user cannot fill the list. Schedule names are private.
     """
     by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
-    for stuck in leader.schedules.stuck(now_utc):
+    for stuck in leader.schedules.stuck_schedules(now_utc):
         by_owner[stuck.owner].append(stuck)
     for owner, schedules in sorted(by_owner.items()):
         count = "a schedule" if len(schedules) == 1 else f"{len(schedules):,} schedules"
@@ -348,7 +350,7 @@ def _stuck_schedules(leader: Leader, now_utc: float) -> Iterator[Found]:
             f"{count} of {owner} cannot run",
             f"as {owner} or an administrator: taskd schedule list",
             subject=owner,
-            detail="; ".join(f"{stuck.name}: {stuck.reason}" for stuck in schedules[:NAMED_MAX]),
+            detail="; ".join(f"{stuck.name}: {stuck.reason}" for stuck in schedules[:NAMES_LISTED_MAX]),
             owner=owner,
         )
         yield None, problem
@@ -359,7 +361,7 @@ def _advice_without_leader(causes: set[DialCause]) -> str:
         return "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
     if DialCause.VERSION in causes:
         return VERSION_ADVICE
-    if DialCause.NO_ANSWER in causes:
+    if DialCause.NO_RESPONSE in causes:
         return "start the scheduler there, or open its port in the firewall"
     if DialCause.NO_ADDRESS in causes:
         return "correct the name in --join or [network] join, or check the name server: getent hosts NAME"

@@ -12,10 +12,10 @@ import msgspec
 
 from taskd.api.service import HandlerDefaults, ParamsCheck
 from taskd.core import events as ev
+from taskd.core.tasks.privilege_guards import task_kinds
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.slots import SLOT_PARTS
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, TaskState
-from taskd.core.tasks.worker_refusals import kinds_of
+from taskd.core.tasks.spec import MILLI_PER_UNIT, TaskSpec, TaskState
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import usage_view
@@ -23,9 +23,9 @@ from taskd.daemon.status.service_view import service_list
 from taskd.errors import NoLeader
 from taskd.protocol.messages import HandlerInfo, MetadataKind, NodeInfo
 from taskd.scheduler.disk.metadata import MetadataTable
-from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX
 from taskd.scheduler.leader.leader import AWAIT_WORKERS_S
-from taskd.scheduler.leader.policy import NORMAL
+from taskd.scheduler.leader.policy import DEFAULT_QUEUE_SETTINGS
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.scheduler.replication.standby_tracker import StandbyView
 from taskd.scheduler.scheduler import Scheduler
@@ -50,10 +50,12 @@ from taskd.version import VERSION
 from taskd.worker.runner.supervisor_client import SupervisorClient
 
 NO_STANDBY = "new tasks are refused: no standby keeps a replica, and min_replicas requires one"
-NO_COPY = "new tasks are refused: min_replicas requires a replica, but the database has no synchronous_standby_names"
-SCHEMAS_REMEMBERED = 1000  # Cached schema validity checks; each schema is up to 64 KiB.
+NO_SYNC_STANDBY = (
+    "new tasks are refused: min_replicas requires a replica, but the database has no synchronous_standby_names"
+)
+SCHEMA_CACHE_SIZE = 1000  # Cached schema validity checks; each schema is up to 64 KiB.
 OFFER_POLL_S = 0.01
-NO_ROOM = "the scheduler's disk is full: free some space"
+DISK_FULL = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database is not responding: see `taskd store check URL`"
 
 
@@ -147,7 +149,7 @@ class ClusterViews:
     async def wait_for_offers(self) -> bool:
         deadline = monotonic() + AWAIT_WORKERS_S
         has_waited = False
-        while (leader := self._scheduler.leader) is not None and leader.awaits_workers and monotonic() < deadline:
+        while (leader := self._scheduler.leader) is not None and leader.is_awaiting_workers and monotonic() < deadline:
             has_waited = True
             await asyncio.sleep(OFFER_POLL_S)
         return has_waited
@@ -160,10 +162,10 @@ class ClusterViews:
         """
         connected = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
         scheduler = self._node.scheduler
-        own = self._node.info
+        local_info = self._node.info
         standbys: dict[int, StandbyView] = {}
         if scheduler is not None:
-            connected[own.node_id] = own.name
+            connected[local_info.node_id] = local_info.name
             standbys = {view.node_id: view for view in scheduler.standbys(monotonic())}
         self._update_sightings(connected)
         views = [
@@ -173,7 +175,8 @@ class ClusterViews:
         return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
 
     def _update_sightings(self, connected: dict[int, str]) -> None:
-        """Update when each scheduler was last seen, and drop unregistered ones that have been away for AWAY_MAX_S.
+        """Update when each scheduler was last seen, and drop unregistered ones that have been away for
+        OUT_OF_SYNC_S_MAX.
 
         The database has these times too, but is updated infrequently, so this node's may be newer.
         """
@@ -184,7 +187,7 @@ class ClusterViews:
         if scheduler is not None:
             self._merge_stored_sightings(scheduler)
         for node_id, sighting in list(self._sightings.items()):
-            if sighting.seen_utc > now_utc - AWAY_MAX_S:
+            if sighting.seen_utc > now_utc - OUT_OF_SYNC_S_MAX:
                 continue
             # A scheduler stored by the cluster stays until it is forgotten. Workers are not notified of that.
             if scheduler is None or not scheduler.nodes.is_scheduler(node_id):
@@ -211,8 +214,8 @@ class ClusterViews:
         if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
             lag = standby.lag_commits, standby.lag_s
         away_seen_utc = seen_utc if stage == "away" else None
-        copied = standby.given if standby is not None and standby.stage == "catching_up" else None
-        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, copied)
+        replicated = standby.sent_tasks if standby is not None and standby.stage == "catching_up" else None
+        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_utc, replicated)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
         """Return a scheduler's replication stage, or None if this node cannot know it."""
@@ -242,12 +245,12 @@ class ClusterViews:
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
-    def is_away(self, node_id: int) -> bool:
+    def is_offline(self, node_id: int) -> bool:
         """Whether a worker is known to be disconnected. Only the leader knows that."""
         worker = self._scheduler.registry.get(node_id)
         return self._shell.leads and (worker is None or not worker.is_connected)
 
-    def note_peers(self) -> None:
+    def record_peers_seen(self) -> None:
         """Record which nodes are connected now. Call this every few seconds, on standbys too.
 
         A leader that dies cannot persist when it last saw them, and the stored times may be a day old.
@@ -282,10 +285,10 @@ class ClusterViews:
         return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
 
     async def drain(self, node_id: int, reason: str | None) -> None:
-        await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
+        await self._shell.call(lambda call: ev.DrainRequested(call, node_id, reason))
 
     async def forget(self, node_id: int) -> None:
-        await self._shell.ask(lambda call: ev.ForgetRequested(call, node_id))
+        await self._shell.call(lambda call: ev.ForgetRequested(call, node_id))
 
     def _node_view(
         self,
@@ -317,8 +320,8 @@ class ClusterViews:
             slots=offer.slots if offer is not None else 0,
             running=running,
             waiting=len(worker.assigned) - len(worker.deliveries) - running if worker is not None else 0,
-            capacity=_amounts(offer.full_capacity) if offer is not None else {},
-            reserved=_amounts(worker.used) if worker is not None else {},
+            capacity=_to_whole_units(offer.full_capacity) if offer is not None else {},
+            reserved=_to_whole_units(worker.used) if worker is not None else {},
             usage=usage_view(worker.usage) if worker is not None else None,
             labels=offer.labels if offer is not None else {},
             types=sorted(worker.types) if worker is not None else [],
@@ -331,8 +334,8 @@ class ClusterViews:
             lag_s=replica.lag_s if replica is not None else None,
             may_lead=replica is not None and replica.may_lead,
             fingerprint=link.fingerprint,
-            unavailable_reason=offer.closed if offer is not None and is_connected else "",
-            unavailable_code=offer.closed_by if offer is not None and is_connected else "",
+            unavailable_reason=offer.unavailable_reason if offer is not None and is_connected else "",
+            unavailable_code=offer.unavailable_code if offer is not None and is_connected else "",
             files_port=link.files_port,
         )
 
@@ -373,7 +376,7 @@ class ClusterViews:
         prefetched = Counter(task.spec.queue for worker in self._node.scheduler.registry for task in worker.backlog)
         views = []
         for name in sorted(unfinished.keys() | policy.queues.keys()):
-            queue_settings = policy.queues.get(name, NORMAL)
+            queue_settings = policy.queues.get(name, DEFAULT_QUEUE_SETTINGS)
             running = policy.in_use["queue", name] - prefetched[name]
             views.append(
                 QueueView(
@@ -399,24 +402,26 @@ class ClusterViews:
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
         return find_handler(type, self._scheduler.registry)
 
-    def would_refuse(self, worker: int, spec: TaskSpec) -> bool:
+    def would_reject(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker would reject this task because of its owner or origin."""
-        known = self._scheduler.registry.get(worker)
-        return known is not None and bool(known.refused_kinds & kinds_of(spec.type, spec.owner, spec.origin))
+        known_worker = self._scheduler.registry.get(worker)
+        return known_worker is not None and bool(
+            known_worker.rejected_kinds & task_kinds(spec.type, spec.owner, spec.origin)
+        )
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
         """Whether a worker is connected and not drained, but could never run this task."""
-        known = self._scheduler.registry.get(worker)
-        if known is None or not known.is_connected or known.drain_reason is not None:
+        known_worker = self._scheduler.registry.get(worker)
+        if known_worker is None or not known_worker.is_connected or known_worker.drain_reason is not None:
             return False
-        return not known.could_run_later(SchedulingClass(spec))
+        return not known_worker.could_run_later(SchedulingClass(spec))
 
-    def is_scheduler_away(self) -> bool:
+    def is_any_scheduler_offline(self) -> bool:
         """Whether a recently seen scheduler is not in sync now. It may have files that are missing here."""
         leader = self._scheduler.leader
         in_sync = leader.standbys.in_sync if leader is not None else []
         present = (self._node.info.node_id, *in_sync)
-        return bool(self._scheduler.nodes.recently_seen(self._shell.utc(), but=present))
+        return bool(self._scheduler.nodes.recently_seen(self._shell.utc(), exclude=present))
 
     def finished_age_max_s(self) -> float:
         return self._scheduler.settings.finished_age_max_s
@@ -428,7 +433,7 @@ class ClusterViews:
     async def set_metadata(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
     ) -> None:
-        await self._shell.ask(lambda call: ev.MetadataChangeRequested(call, kind, owner, name, value, may_use_reserve))
+        await self._shell.call(lambda call: ev.MetadataChangeRequested(call, kind, owner, name, value, may_use_reserve))
 
     # -- The whole cluster ---------------------------------------------------------------------------------------------
 
@@ -446,7 +451,7 @@ class ClusterViews:
             connected = [worker for worker in scheduler.registry if worker.is_connected]
         drained = [worker for worker in connected if worker.drain_reason is not None]
         replicas = self.schedulers()
-        refusal = self.refusal()
+        rejection = self.refusal()
         return ClusterView(
             cluster=self._cluster,
             node_id=info.node_id,
@@ -466,7 +471,7 @@ class ClusterViews:
             version=VERSION,
             replicas=replicas,
             by_leader=self._shell.leads,
-            refuses=refusal.text if refusal else "",
+            refuses=rejection.text if rejection else "",
             workers_drained=len(drained),
             slots_drained=sum(worker.offer.slots for worker in drained),
             state_dir=self._state_dir,
@@ -488,13 +493,13 @@ class ClusterViews:
         scheduler = self._node.scheduler
         if not self._shell.leads or scheduler is None:
             return None
-        if scheduler.lacks_copies and scheduler.outbox.is_shared:
-            return Problem("no_standby", NO_COPY, "set it in postgresql.conf, or set min_replicas = 0")
-        if scheduler.lacks_copies:
+        if scheduler.is_below_min_replicas and scheduler.outbox.is_shared:
+            return Problem("no_standby", NO_SYNC_STANDBY, "set it in postgresql.conf, or set min_replicas = 0")
+        if scheduler.is_below_min_replicas:
             return Problem("no_standby", NO_STANDBY, "start another scheduler, or set min_replicas = 0")
-        if self._shell.lacks_room:
-            return Problem("disk", NO_ROOM, self._disk_advice)
-        if self._shell.is_store_away:
+        if self._shell.is_waiting_for_space:
+            return Problem("disk", DISK_FULL, self._disk_advice)
+        if self._shell.is_store_unreachable:
             return Problem("database", NO_DATABASE, "start PostgreSQL, or see its log")
         if self.disk_full:
             return Problem("disk", f"new tasks are refused: {self.disk_full}", self._disk_advice)
@@ -510,27 +515,27 @@ class ClusterViews:
     def _disk_advice(self) -> str:
         return f"free some space on {self._node.info.name}: df -h {self._state_dir}"
 
-    def check_free_space(self, free_bytes: int, least_bytes: int) -> None:
+    def check_free_space(self, free_bytes: int, required_bytes: int) -> None:
         """Record whether the scheduler's disk has enough space for new tasks."""
-        is_full = self._shell.lacks_room or free_bytes < least_bytes
+        is_full = self._shell.is_waiting_for_space or free_bytes < required_bytes
         where = f"the disk of {self._state_dir} on {self._node.info.name}"
-        sizes = f"{format_size(free_bytes)} free, {format_size(least_bytes)} needed"
+        sizes = f"{format_size(free_bytes)} free, {format_size(required_bytes)} needed"
         self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
 
-    def why_nobody_leads(self) -> str:
+    def no_leader_reason(self) -> str:
         """Explain why this node has no leader. Only valid while it has none."""
         scheduler = self._node.scheduler
         if scheduler is None:
             names = self._connected_schedulers()
             if names:
                 return f"no scheduler leads yet, of those that are connected: {', '.join(names)}"
-            dial_errors = "; ".join(self._shell.mesh.dial_errors.sentences(monotonic()))
+            dial_errors = "; ".join(self._shell.mesh.dial_errors.messages(monotonic()))
             return (
                 f"no scheduler is connected: {dial_errors or 'none is running, or the network blocks the connection'}"
             )
         if scheduler.is_loading:
             return "this scheduler is becoming the leader and is still loading its tasks"
-        return scheduler.election.why_no_leader(monotonic())
+        return scheduler.election.no_leader_reason(monotonic())
 
     def dial_causes(self) -> set[DialCause]:
         """Return the causes of the connection failures that `no_leader_reason` lists."""
@@ -546,7 +551,7 @@ class ClusterViews:
         if self._shell.is_stopping or self._shell.exited.done():
             return Ready(False, "this daemon is stopping")
         if self._shell.leader is None:
-            return Ready(False, self.why_nobody_leads())
+            return Ready(False, self.no_leader_reason())
         if self._shell.is_store_removed:
             return Ready(False, "the database of this scheduler was removed")
         return Ready(True, "")
@@ -561,11 +566,11 @@ def _node_state(worker: KnownWorker | None, *, is_connected: bool) -> str:
     return "draining" if worker.assigned else "drained"
 
 
-def _amounts(thousandths: dict[str, int]) -> dict[str, float]:
-    return {name: amount / THOUSANDTHS_PER_UNIT for name, amount in thousandths.items()}
+def _to_whole_units(milli_units: dict[str, int]) -> dict[str, float]:
+    return {name: amount / MILLI_PER_UNIT for name, amount in milli_units.items()}
 
 
-@lru_cache(SCHEMAS_REMEMBERED)
+@lru_cache(SCHEMA_CACHE_SIZE)
 def _is_json_object(text: bytes) -> bool:
     """Whether bytes from another node are a valid JSON object."""
     try:
@@ -575,7 +580,7 @@ def _is_json_object(text: bytes) -> bool:
 
 
 def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
-    return SupervisorView(supervisor.version, supervisor.no_groups_because, supervisor.shared_user)
+    return SupervisorView(supervisor.version, supervisor.no_cgroups_reason, supervisor.shared_user)
 
 
 def _size_of(worker: KnownWorker) -> WorkerSize:
@@ -583,8 +588,8 @@ def _size_of(worker: KnownWorker) -> WorkerSize:
     capacity = worker.offer.full_capacity
     concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
     return WorkerSize(
-        cpus_per_slot=worker.slot_cpus / THOUSANDTHS_PER_UNIT,
-        cpus=capacity.get("cpus", 0) / THOUSANDTHS_PER_UNIT,
-        gpus=capacity.get("gpus", 0) / THOUSANDTHS_PER_UNIT,
+        cpus_per_slot=worker.slot_cpus / MILLI_PER_UNIT,
+        cpus=capacity.get("cpus", 0) / MILLI_PER_UNIT,
+        gpus=capacity.get("gpus", 0) / MILLI_PER_UNIT,
         concurrency=concurrency,
     )

@@ -18,25 +18,25 @@ from taskd.api.bodies import encode
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import FAILED_STATES
 from taskd.daemon.shell import Shell
-from taskd.daemon.status.summary import TaskRates, digest, why_tasks_wait
+from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits
 from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
 from taskd.schema.problems import ProblemView, visible_problems
 
 PERIOD_S = 0.5  # Interval between summaries. A submitted task appears on the page within a second.
-RATES_S = 2.0  # Task rates are averaged over at least this window.
-SAME_S = 5.0  # An unchanged summary is resent this often, so that readers know it is still current.
+RATE_WINDOW_S = 2.0  # Task rates are averaged over at least this window.
+RESEND_S = 5.0  # An unchanged summary is resent this often, so that readers know it is still current.
 STEP_S = 15
 STEPS = 60  # The curves cover the last 15 minutes.
-WAITS_PAUSE_FACTOR = 100  # Computing wait reasons may use at most 1% of a core.
+WAITS_BACKOFF_FACTOR = 100  # Computing wait reasons may use at most 1% of a core.
 
 
-class _EndCounts(NamedTuple):
+class _FinishedCounts(NamedTuple):
     """The number of finished and failed tasks at a point in time."""
 
     counted_at: float
-    ended: int
+    finished: int
     failed: int
 
 
@@ -47,8 +47,8 @@ class LiveFeed:
         self._shell = shell
         self._cluster = cluster
         self._reads_own = reads_own
-        self._digest_wanted = asyncio.Event()  # set by a new reader to get a summary immediately
-        self._digest_ready = asyncio.Event()  # replaced with each summary
+        self._summary_requested = asyncio.Event()  # set by a new reader to get a summary immediately
+        self._summary_ready = asyncio.Event()  # replaced with each summary
         self._readers = 0
         self._latest: Live | None = None
         # the latest summary as JSON, per set of visible problems
@@ -58,7 +58,7 @@ class LiveFeed:
         self._next_step_at = 0.0
         self._waits_due_at = 0.0
         self._sent_content: tuple[Live, int] | None = None
-        self._last_counts = _EndCounts(counted_at=0.0, ended=0, failed=0)
+        self._last_counts = _FinishedCounts(counted_at=0.0, finished=0, failed=0)
         self._rates = TaskRates(0.0, 0.0)
         self._waits: list[LiveWait] = []
         self._curves = LiveCurves(STEP_S, [], [], [], [])
@@ -67,12 +67,12 @@ class LiveFeed:
     def _leading_scheduler(self) -> Scheduler | None:
         """The local scheduler, if it is the leader."""
         scheduler = self._shell.node.scheduler
-        return scheduler if scheduler is not None and scheduler.leads else None
+        return scheduler if scheduler is not None and scheduler.is_leader else None
 
     async def run(self) -> None:
         """Maintain the time series, and build summaries while there are readers."""
         while True:
-            self._digest_wanted.clear()
+            self._summary_requested.clear()
             scheduler = self._leading_scheduler
             if scheduler is not None:
                 self._refresh(scheduler, time.monotonic())
@@ -80,7 +80,7 @@ class LiveFeed:
                 self._curves = LiveCurves(STEP_S, [], [], [], [])
                 self._wake_readers()  # Readers move on to the next leader.
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._digest_wanted.wait(), PERIOD_S if self._readers else STEP_S)
+                await asyncio.wait_for(self._summary_requested.wait(), PERIOD_S if self._readers else STEP_S)
 
     async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Yield JSON summaries for as long as this node is the leader. A slow reader misses some."""
@@ -88,12 +88,12 @@ class LiveFeed:
         try:
             if time.monotonic() > self._refreshed_at + PERIOD_S:
                 self._latest = None  # The last summary is stale because there were no readers.
-                self._digest_wanted.set()
+                self._summary_requested.set()
             while self._leading_scheduler is not None:
-                made = self._digest_ready
+                ready_event = self._summary_ready
                 if self._latest is not None:
                     yield self._encoded_for(caller, self._latest)
-                await made.wait()
+                await ready_event.wait()
         finally:
             self._readers -= 1
 
@@ -109,17 +109,17 @@ class LiveFeed:
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
-            self._waits = why_tasks_wait(scheduler, cluster.tasks, hides_types=self._reads_own)
-            self._waits_due_at = now + WAITS_PAUSE_FACTOR * (time.monotonic() - now)
+            self._waits = summarize_waits(scheduler, cluster.tasks, hides_types=self._reads_own)
+            self._waits_due_at = now + WAITS_BACKOFF_FACTOR * (time.monotonic() - now)
         self._update_rates(scheduler, now)
-        live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
+        live = summarize(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
         if now >= self._next_step_at:
             self._next_step_at = now + STEP_S - PERIOD_S / 2
             running, _ = live.slots
             self._extend_curves(running, sum(wait.count for wait in live.waits))
         # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a summary.
         content = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
-        if self._latest is None or content != self._sent_content or now > self._sent_at + SAME_S:
+        if self._latest is None or content != self._sent_content or now > self._sent_at + RESEND_S:
             self._sent_content = content
             self._sent_at = now
             self._latest = live
@@ -131,27 +131,29 @@ class LiveFeed:
         curves = self._curves
         curves.running.append(running)
         curves.waiting.append(waiting)
-        curves.ended.append(self._rates.ended_per_s)
+        curves.ended.append(self._rates.finished_per_s)
         curves.failed.append(self._rates.failed_per_s)
         for curve in (curves.running, curves.waiting, curves.ended, curves.failed):
             del curve[:-STEPS]
 
     def _update_rates(self, scheduler: Scheduler, now: float) -> None:
         """Update the rates of finished and failed tasks per second."""
-        before = self._last_counts
-        if now < before.counted_at + RATES_S:
+        previous = self._last_counts
+        if now < previous.counted_at + RATE_WINDOW_S:
             return
-        ended = 0
+        finished = 0
         failed = 0
         for (_, _, state, _), count in scheduler.stats.finished.items():
-            ended += count
+            finished += count
             if state in FAILED_STATES:
                 failed += count
-        self._last_counts = _EndCounts(now, ended, failed)
-        took_s = now - before.counted_at
-        self._rates = TaskRates(round((ended - before.ended) / took_s, 1), round((failed - before.failed) / took_s, 1))
+        self._last_counts = _FinishedCounts(now, finished, failed)
+        elapsed_s = now - previous.counted_at
+        self._rates = TaskRates(
+            round((finished - previous.finished) / elapsed_s, 1), round((failed - previous.failed) / elapsed_s, 1)
+        )
 
     def _wake_readers(self) -> None:
-        made = self._digest_ready
-        self._digest_ready = asyncio.Event()
-        made.set()
+        ready_event = self._summary_ready
+        self._summary_ready = asyncio.Event()
+        ready_event.set()

@@ -48,20 +48,20 @@ def used_amounts(usage: Usage | None) -> dict[str, tuple[float, float]]:
         "memory": (float(max(0, usage.memory_bytes - usage.memory_available_bytes)), float(usage.memory_bytes)),
         "gpus": (sum(loads), float(len(loads))),
     }
-    return {name: (used, whole) for name, (used, whole) in amounts.items() if whole}
+    return {name: (used, total) for name, (used, total) in amounts.items() if total}
 
 
 def used_totals(workers: Iterable[KnownWorker]) -> dict[str, tuple[float, float]]:
     """Sum `used_amounts` over these workers."""
     totals: dict[str, tuple[float, float]] = {}
     for worker in workers:
-        for name, (used, whole) in used_amounts(worker.usage).items():
-            used_before, whole_before = totals.get(name, (0.0, 0.0))
-            totals[name] = (used_before + used, whole_before + whole)
+        for name, (used, total) in used_amounts(worker.usage).items():
+            used_before, total_before = totals.get(name, (0.0, 0.0))
+            totals[name] = (used_before + used, total_before + total)
     return totals
 
 
-def gpus_outside(usage: Usage | None) -> list[str]:
+def gpus_used_externally(usage: Usage | None) -> list[str]:
     """The names of the GPUs that are in use outside taskd."""
     if usage is None:
         return []
@@ -72,20 +72,20 @@ def node_tasks(worker: KnownWorker) -> list[NodeTask]:
     """Return a worker's longest-running tasks."""
     return [
         NodeTask(id_text(task.id), task.spec.owner, task.spec.name, command_text(task.spec))
-        for task in islice(_running(worker), TASKS_MAX)
+        for task in islice(_running_tasks(worker), TASKS_MAX)
     ]
 
 
 def node_owners(worker: KnownWorker) -> dict[str, int]:
     """Return the number of slots that each of a worker's top owners occupies."""
-    return dict(Counter(task.spec.owner for task in _in_slots(worker)).most_common(OWNERS_MAX))
+    return dict(Counter(task.spec.owner for task in _tasks_in_slots(worker)).most_common(OWNERS_MAX))
 
 
-def _running(worker: KnownWorker) -> Iterator[Task]:
-    return (task for task in _in_slots(worker) if task.state is not ASSIGNED)
+def _running_tasks(worker: KnownWorker) -> Iterator[Task]:
+    return (task for task in _tasks_in_slots(worker) if task.state is not ASSIGNED)
 
 
-def _in_slots(worker: KnownWorker) -> Iterator[Task]:
+def _tasks_in_slots(worker: KnownWorker) -> Iterator[Task]:
     """Return the tasks that occupy the worker's slots: its first assigned tasks. Thousands more may be queued.
 
     An unavailable worker offers 0 slots and has no queued tasks, so all of its tasks count.

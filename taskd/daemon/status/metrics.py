@@ -12,9 +12,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from taskd.core.tasks.spec import CANCELLED, EXPIRED, THOUSANDTHS_PER_UNIT, Outcome, TaskState
+from taskd.core.tasks.spec import CANCELLED, EXPIRED, MILLI_PER_UNIT, Outcome, TaskState
 from taskd.daemon.shell import Shell, monotonic
-from taskd.daemon.status.machine_view import gpus_outside, used_amounts
+from taskd.daemon.status.machine_view import gpus_used_externally, used_amounts
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.scheduler.scheduler import Scheduler
 from taskd.scheduler.stats import SECONDS_BOUNDS, Histogram
@@ -42,7 +42,7 @@ class NodeCollector(Collector):
         self._problems = problems
         self._hides_types = hides_types
 
-    def text(self) -> bytes:
+    def render(self) -> bytes:
         """Return the response body for `GET /metrics`."""
         return generate_latest(self)
 
@@ -73,8 +73,8 @@ class NodeCollector(Collector):
                 ("waiting",): worker.waiting_count,
                 ("unacknowledged",): worker.unacknowledged_count,
             }
-            held = GaugeMetricFamily("taskd_worker_attempts", "Attempts at this worker.", labels=["state"])
-            yield _with_samples(held, states.items())
+            attempts = GaugeMetricFamily("taskd_worker_attempts", "Attempts at this worker.", labels=["state"])
+            yield _with_samples(attempts, states.items())
         if shell.node.scheduler is not None:
             yield from self._scheduler_metrics(shell.node.scheduler, is_leader)
 
@@ -83,12 +83,12 @@ class NodeCollector(Collector):
         shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
         yield self._by_type(submitted, stats.submitted.items())
-        finished = CounterMetricFamily("Tasks finished.", "Tasks ended.", labels=["type", "queue", "outcome"])
-        ends = (
+        finished = CounterMetricFamily("taskd_tasks_finished", "Tasks finished.", labels=["type", "queue", "outcome"])
+        finished_counts = (
             ((type, queue, _outcome_label(state, outcome)), count)
             for (type, queue, state, outcome), count in stats.finished.items()
         )
-        yield self._by_type(finished, ends)
+        yield self._by_type(finished, finished_counts)
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
         yield _with_samples(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
@@ -132,12 +132,12 @@ class NodeCollector(Collector):
         for worker in scheduler.registry:
             if worker.usage is None:
                 continue
-            for name, (used, whole) in used_amounts(worker.usage).items():
-                load.add_metric([worker.name, name], used / whole)
+            for name, (used, total) in used_amounts(worker.usage).items():
+                load.add_metric([worker.name, name], used / total)
             if worker.usage.disk_free_bytes is not None:
                 disk.add_metric([worker.name], worker.usage.disk_free_bytes)
             if worker.usage.gpus:
-                outside.add_metric([worker.name], len(gpus_outside(worker.usage)))
+                outside.add_metric([worker.name], len(gpus_used_externally(worker.usage)))
         yield from (load, disk, outside)
 
     def _replication_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
@@ -160,7 +160,7 @@ class NodeCollector(Collector):
         yield _with_samples(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
         now_utc = self._shell.utc()
-        oldest_utc = scheduler.task_cache.queue.oldest_utc()
+        oldest_utc = scheduler.task_cache.queue.ready_since_by_queue()
         yield _with_samples(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest_utc.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _with_samples(
@@ -173,21 +173,21 @@ class NodeCollector(Collector):
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
         yield _with_samples(
-            capacity, (((worker.name, name), amount / THOUSANDTHS_PER_UNIT) for worker, name, amount in amounts)
+            capacity, (((worker.name, name), amount / MILLI_PER_UNIT) for worker, name, amount in amounts)
         )
         text = "What a worker's tasks have reserved; memory in bytes."
         reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
         yield _with_samples(
             reserved,
-            (((worker.name, name), worker.used.get(name, 0) / THOUSANDTHS_PER_UNIT) for worker, name, _ in amounts),
+            (((worker.name, name), worker.used.get(name, 0) / MILLI_PER_UNIT) for worker, name, _ in amounts),
         )
 
 
 def _outcome_label(state: TaskState, last_attempt: Outcome | None) -> str:
     """The outcome of the attempt that decided a task, or its final state if no attempt did."""
     if last_attempt is None or state in (CANCELLED, EXPIRED):
-        return state.word
-    return last_attempt.word
+        return state.display_name
+    return last_attempt.display_name
 
 
 def _worker_state(worker: KnownWorker) -> str:
@@ -203,8 +203,8 @@ def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]
     return family
 
 
-def _histogram(name: str, text: str, histogram: Histogram) -> HistogramMetricFamily:
-    return HistogramMetricFamily(name, text, buckets=_buckets(histogram), sum_value=histogram.sum)
+def _histogram(name: str, help_text: str, histogram: Histogram) -> HistogramMetricFamily:
+    return HistogramMetricFamily(name, help_text, buckets=_buckets(histogram), sum_value=histogram.sum)
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, int]]:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from taskd.core.effects import AnnounceNode
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.shell import Shell
-from taskd.daemon.status.cluster_problems import ClusterProblems, Found
+from taskd.daemon.status.cluster_problems import ClusterProblems, NodeProblem
 from taskd.protocol.messages import NODE_PROBLEMS_MAX
 from taskd.schema.problems import ProblemView
 from taskd.transport.mesh import PeerView
@@ -52,7 +52,7 @@ class ProblemList:
         self._cluster_problems = cluster_problems
         self._checks: list[Check] = []
         # Task problems, cached because they are too expensive to compute per request.
-        self._task_problems: list[Found] = []
+        self._task_problems: list[NodeProblem] = []
         self._has_bug = False
         self._first_seen_utc: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
@@ -63,32 +63,32 @@ class ProblemList:
 
     def current(self) -> list[ProblemView]:
         """Return the current problems: the cluster's, then this node's, then those of other nodes."""
-        return list(self._by_key(self._of_cluster(), self._run_own_checks()).values())
+        return list(self._merge(self._cluster_wide_problems(), self._run_local_checks()).values())
 
-    def own_problem(self, kind: str) -> Problem | None:
+    def local_problem(self, kind: str) -> Problem | None:
         """Return this node's first current problem of this kind."""
-        return next((problem for problem in self._run_own_checks() if problem.kind == kind), None)
+        return next((problem for problem in self._run_local_checks() if problem.kind == kind), None)
 
     async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
         """Pass this node's problems to `report` and announce changes to the list, until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            self._task_problems = self._run_guarded(self._cluster_problems.find_slowly)
-            of_cluster = self._of_cluster()
-            own = self._run_own_checks()
-            report(own)
-            found = self._by_key(of_cluster, own)
+            self._task_problems = self._run_guarded(self._cluster_problems.find_expensive)
+            cluster_wide = self._cluster_wide_problems()
+            local = self._run_local_checks()
+            report(local)
+            found = self._merge(cluster_wide, local)
             self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
             if self._shell.leads:
                 self._announce(found)
             else:
                 self._announced = {}
 
-    def _by_key(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> dict[_Key, ProblemView]:
+    def _merge(self, cluster_wide: Sequence[NodeProblem], local: Sequence[Problem]) -> dict[_Key, ProblemView]:
         """Merge and deduplicate all problems. If a limit is reached, the last item is TOO_MANY."""
         found: dict[_Key, ProblemView] = {}
         chars = 0
-        for node_id, problem in self._all_in_order(of_cluster, own):
+        for node_id, problem in self._all_in_order(cluster_wide, local):
             if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
                 found[None, TOO_MANY.kind, ""] = self._view(None, self._with_first_seen(None, TOO_MANY))
                 break
@@ -97,16 +97,16 @@ class ProblemList:
             chars += len(problem.text) + len(problem.advice) + len(problem.detail)
         return found
 
-    def _all_in_order(self, of_cluster: Sequence[Found], own: Sequence[Problem]) -> Iterator[Found]:
+    def _all_in_order(self, cluster_wide: Sequence[NodeProblem], local: Sequence[Problem]) -> Iterator[NodeProblem]:
         """Yield the problems of the cluster, then this node's, and on the leader those that other nodes report."""
-        for node_id, problem in of_cluster:
+        for node_id, problem in cluster_wide:
             yield node_id, self._with_first_seen(node_id, problem)
-        for problem in own:
+        for problem in local:
             yield self._shell.node.info.node_id, problem
         if self._shell.leads:
-            yield from self._reported()
+            yield from self._reported_by_peers()
 
-    def _reported(self) -> Iterator[tuple[int, Problem]]:
+    def _reported_by_peers(self) -> Iterator[tuple[int, Problem]]:
         """Yield the peers' problems round-robin, so that one node cannot crowd out the others."""
         peers = [peer for peer in self._peers() if peer.problems]
         for index in range(NODE_PROBLEMS_MAX):
@@ -114,19 +114,19 @@ class ProblemList:
                 if index < len(peer.problems):
                     yield peer.node.node_id, peer.problems[index]
 
-    def _of_cluster(self) -> list[Found]:
+    def _cluster_wide_problems(self) -> list[NodeProblem]:
         found = self._run_guarded(self._cluster_problems.find)
         if self._shell.leads:
             found += self._task_problems
         return found
 
-    def _run_own_checks(self) -> tuple[Problem, ...]:
+    def _run_local_checks(self) -> tuple[Problem, ...]:
         """Run all checks of this node, and return up to NODE_PROBLEMS_MAX problems."""
-        own_id = self._shell.node.info.node_id
+        local_id = self._shell.node.info.node_id
         found = [problem for check in self._checks for problem in self._run_guarded(check)]
         if self._has_bug:
             found.insert(0, BUG)
-        return tuple(self._with_first_seen(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
+        return tuple(self._with_first_seen(local_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
 
     def _run_guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
         """Run a check and catch its errors. Tasks do not depend on checks, so a bug in one must not kill the daemon."""
@@ -144,7 +144,7 @@ class ProblemList:
         That time is tracked here, unless the check set it.
         """
         first_seen_utc = self._first_seen_utc.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
-        return replace(problem, since_utc=problem.since_utc or first_seen_utc).bounded()
+        return replace(problem, since_utc=problem.since_utc or first_seen_utc).truncated()
 
     def _view(self, node_id: int | None, problem: Problem) -> ProblemView:
         return ProblemView(

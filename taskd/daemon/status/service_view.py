@@ -43,7 +43,7 @@ async def service_list(leader: Leader, now: float) -> ServiceList:
     history = leader.call_history
     window_s = history.window_s(now)
     totals = defaultdict(_TypeTotals, {type: _TypeTotals() for type in history.types(now)})
-    for scheduling_class, count in leader.task_cache.queue.waiting().items():
+    for scheduling_class, count in leader.task_cache.queue.waiting_counts().items():
         totals[scheduling_class.type].backlog += count
     now_utc = leader.context.utc(now)
     failing_types = _failing_types(leader)
@@ -86,10 +86,12 @@ def _add_worker(
     worker: KnownWorker, failing_types: set[str], totals: dict[str, _TypeTotals], now_utc: float
 ) -> list[InstanceView]:
     """Add a worker's instances and tasks to `totals`, and return the instances without their statistics."""
-    at_work = worker.at_work
-    open_calls = Counter(task.spec.type for task in at_work)
+    active_tasks = worker.active_tasks
+    open_calls = Counter(task.spec.type for task in active_tasks)
     # Keyed by type. Tasks are in dispatch order, so reversing makes the oldest one win.
-    ages_s = {task.spec.type: max(0.0, now_utc - task.record.attempts[-1].dispatched_utc) for task in reversed(at_work)}
+    ages_s = {
+        task.spec.type: max(0.0, now_utc - task.record.attempts[-1].dispatched_utc) for task in reversed(active_tasks)
+    }
     for type, assigned in Counter(task.spec.type for task in worker.assigned.values()).items():
         totals[type].open_calls += open_calls[type]
         totals[type].backlog += assigned - open_calls[type]
@@ -151,7 +153,7 @@ def _service_instance(worker: KnownWorker, service: ServiceInfo) -> InstanceView
 def _health(worker: KnownWorker, state: InstanceHealth) -> InstanceHealth:
     if not worker.is_connected:
         return "offline"
-    return "paused" if state == "up" and not worker.may_take else state
+    return "paused" if state == "up" and not worker.is_available else state
 
 
 def _handler_capacity(worker: KnownWorker, type: str) -> int:

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
-from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
+from taskd.core.tasks.spec import MILLI_PER_UNIT
+from taskd.daemon.status.machine_view import gpus_used_externally, node_owners, used_amounts, used_totals
 from taskd.protocol.messages import id_text
 from taskd.scheduler.leader.explain import explain_ready
 from taskd.scheduler.leader.worker_registry import KnownWorker
@@ -23,7 +23,7 @@ CLASSES_MAX = 50  # Wait reasons are computed for at most this many scheduling c
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Disconnected machines are shown for a day.
 # This text reveals no task types or constraints.
-UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
+UNFIT_MESSAGE = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
     "waiting": ("Dependency", "they are waiting for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
@@ -36,11 +36,11 @@ NOT_READY = {
 class TaskRates(NamedTuple):
     """Finished and failed tasks per second."""
 
-    ended_per_s: float
+    finished_per_s: float
     failed_per_s: float
 
 
-def digest(
+def summarize(
     scheduler: Scheduler,
     cluster: ClusterView,
     utc: float,
@@ -61,7 +61,7 @@ def digest(
         return utc - worker.seen_utc < AWAY_S
 
     workers = list(filter(is_shown, registry))
-    nodes = sorted(map(_node, workers), key=lambda node: (natural_key(node.name), node.node_id))
+    nodes = sorted(map(_live_node, workers), key=lambda node: (natural_key(node.name), node.node_id))
     registry.count_totals()
     running = sum(node.running for node in nodes if node.state not in ("lost", "stopped"))
     free = sum(max(node.slots - node.running, 0) for node in nodes if node.state == "up")
@@ -71,16 +71,16 @@ def digest(
         health=cluster.health,
         problems=cluster.problems,
         leader=cluster.leader_name or "",
-        disks=_disks(scheduler, cluster),
+        disks=_disk_count(scheduler, cluster),
         tasks=cluster.tasks,
-        ended=rates.ended_per_s,
+        ended=rates.finished_per_s,
         failed=rates.failed_per_s,
         slots=(running, running + free),
         reserved=_reserved_and_total(scheduler, workers),
         used=used_totals(workers),
         nodes=nodes,
-        schedulers=_schedulers(cluster),
-        owners=_owners(scheduler, running),
+        schedulers=_scheduler_connectivity(cluster),
+        owners=_live_owners(scheduler, running),
         waits=waits,
         curves=curves,
     )
@@ -94,16 +94,16 @@ def _reserved_and_total(scheduler: Scheduler, workers: list[KnownWorker]) -> dic
         # A worker may have more tasks than fit, because it prefetches the next ones.
         reserved.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
     totals = Counter(scheduler.registry.policy.totals)
-    totals["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
+    totals["gpus"] += sum(worker.offer.excluded_gpus for worker in workers if worker.is_connected)
     return {
-        name: (reserved[name] / THOUSANDTHS_PER_UNIT, total / THOUSANDTHS_PER_UNIT)
+        name: (reserved[name] / MILLI_PER_UNIT, total / MILLI_PER_UNIT)
         for name, total in totals.items()
         if total and name != "slots"
     }
 
 
-def _node(worker: KnownWorker) -> LiveNode:
-    note = worker.drain_reason or worker.offer.closed
+def _live_node(worker: KnownWorker) -> LiveNode:
+    note = worker.drain_reason or worker.offer.unavailable_reason
     if not worker.is_connected:
         state = "stopped" if worker.has_stopped else "lost"
         note = ""
@@ -120,94 +120,99 @@ def _node(worker: KnownWorker) -> LiveNode:
         # An unavailable worker offers no slots.
         running=min(worker.slots_taken, slots) if slots else worker.slots_taken,
         note=note,
-        used={name: round(used / whole, 2) for name, (used, whole) in used_amounts(worker.usage).items()},
+        used={name: round(used / total, 2) for name, (used, total) in used_amounts(worker.usage).items()},
         owners=node_owners(worker),
-        gpus_outside=gpus_outside(worker.usage),
+        gpus_outside=gpus_used_externally(worker.usage),
     )
 
 
-def _schedulers(cluster: ClusterView) -> dict[str, bool]:
+def _scheduler_connectivity(cluster: ClusterView) -> dict[str, bool]:
     """Map each scheduler's name to whether it is connected."""
     connected = {replica.name for replica in cluster.replicas if replica.replication != "away"}
     return {replica.name: replica.name in connected for replica in cluster.replicas}
 
 
-def _disks(scheduler: Scheduler, cluster: ClusterView) -> int:
+def _disk_count(scheduler: Scheduler, cluster: ClusterView) -> int:
     """Return how many disks hold an accepted task. Schedulers that share a database add no replica."""
     if scheduler.outbox.is_shared:
         return 2 if cluster.durability == "replicated" else 1
     return 1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync")
 
 
-def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
+def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
     """Return each user's running and waiting tasks, largest share first. `running` is the number of busy slots."""
     policy = scheduler.registry.policy
     waiting = Counter[str]()
-    for scheduling_class, count in scheduler.task_cache.queue.waiting().items():
+    for scheduling_class, count in scheduler.task_cache.queue.waiting_counts().items():
         waiting[scheduling_class.owner] += count
-    for _, array in scheduler.task_cache.array_counts.with_array():
+    for _, array in scheduler.task_cache.array_counts.open_arrays():
         progress = scheduler.progress(array.id)
         if progress is not None and progress.to_come:
             waiting[array.spec.owner] += progress.to_come
     # Workers prefetch short tasks. Assume that the same fraction of each owner's assigned tasks is running.
-    running_part = min(1.0, running / max(1, sum(used["slots"] for used in policy.by_owner.values())))
-    found = []
-    for name in policy.by_owner.keys() | waiting.keys():
-        used = policy.by_owner.get(name, Counter[str]())
-        gpus = running_part * used["gpus"] / THOUSANDTHS_PER_UNIT
-        share = round(running_part * policy.share(name), 3)
-        found.append(LiveOwner(name, round(running_part * used["slots"]), share, gpus, waiting[name]))
-    return sorted(found, key=lambda owner: (-owner.share, -owner.waiting, owner.owner))[:OWNERS_MAX]
+    running_fraction = min(1.0, running / max(1, sum(used["slots"] for used in policy.usage_by_owner.values())))
+    owners = []
+    for name in policy.usage_by_owner.keys() | waiting.keys():
+        used = policy.usage_by_owner.get(name, Counter[str]())
+        gpus = running_fraction * used["gpus"] / MILLI_PER_UNIT
+        share = round(running_fraction * policy.share(name), 3)
+        owners.append(LiveOwner(name, round(running_fraction * used["slots"]), share, gpus, waiting[name]))
+    return sorted(owners, key=lambda owner: (-owner.share, -owner.waiting, owner.owner))[:OWNERS_MAX]
 
 
-def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
+def _unmaterialized_counts(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
     """Count unmaterialized array tasks by type, queue and owner."""
-    found = Counter[tuple[str, str, str]]()
-    for _, array in scheduler.task_cache.array_counts.with_array():
+    counts = Counter[tuple[str, str, str]]()
+    for _, array in scheduler.task_cache.array_counts.open_arrays():
         progress = scheduler.progress(array.id)
         spec = array.spec
         # If an array limits its concurrency, its later tasks are waiting for that limit instead.
         if progress is not None and progress.to_come and spec.array is not None and not spec.array.max_concurrent:
-            found[spec.type, spec.queue, spec.owner] += progress.to_come
-    return found
+            counts[spec.type, spec.queue, spec.owner] += progress.to_come
+    return counts
 
 
-def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
+def summarize_waits(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
     """Group the waiting tasks by reason. Tasks that can never run come first, then large groups.
 
     `tasks` counts the unfinished tasks by state. Only the CLASSES_MAX largest scheduling classes are examined.
     """
-    waiting = scheduler.task_cache.queue.waiting()
-    to_come = _to_come(scheduler)
+    waiting = scheduler.task_cache.queue.waiting_counts()
+    unmaterialized = _unmaterialized_counts(scheduler)
     scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
     unready = {state: tasks.get(state, 0) for state in NOT_READY}
     unready["deferred"] = min(len(scheduler.task_cache.deferred), unready["waiting"])
     unready["waiting"] -= unready["deferred"]
     for scheduling_class in scheduling_classes:
         # Unmaterialized array tasks wait for the same reason as the queued ones.
-        more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
-        waiting[scheduling_class] += more
-        unready["to_come"] -= more
-    waits = [_wait_of_class(scheduler, each, waiting[each], hides_types=hides_types) for each in scheduling_classes]
+        extra_count = unmaterialized.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
+        waiting[scheduling_class] += extra_count
+        unready["to_come"] -= extra_count
+    waits = [
+        _wait_of_class(scheduler, examined, waiting[examined], hides_types=hides_types)
+        for examined in scheduling_classes
+    ]
     waits += [_general_wait(count, *NOT_READY[state]) for state, count in unready.items() if count]
-    if unexamined := sum(waiting.values()) - sum(waiting[each] for each in scheduling_classes):
+    if unexamined := sum(waiting.values()) - sum(waiting[examined] for examined in scheduling_classes):
         waits.append(_general_wait(unexamined, "Others", "for reasons that `taskd explain` shows"))
-    return sorted(_merged(waits), key=lambda wait: (not wait.never, -wait.count))
+    return sorted(_merge_by_reason(waits), key=lambda wait: (not wait.never, -wait.count))
 
 
 def _wait_of_class(
     scheduler: Scheduler, scheduling_class: SchedulingClass, count: int, *, hides_types: bool
 ) -> LiveWait:
     """Explain why a scheduling class's `count` ready tasks wait. `hides_types` omits the type and task ID."""
-    why = explain_ready(scheduler, scheduling_class)
-    first_id = None if hides_types else scheduler.task_cache.queue.first(scheduling_class)
+    explanation = explain_ready(scheduler, scheduling_class)
+    first_id = None if hides_types else scheduler.task_cache.queue.first_task_id(scheduling_class)
     return LiveWait(
         type="" if hides_types else scheduling_class.type,
         queue=scheduling_class.queue,
         count=count,
-        reason=why.reason,
-        text=UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text,
-        never=bool(why.fits) and all(fit.ever is False for fit in why.fits),
+        reason=explanation.reason,
+        text=UNFIT_MESSAGE
+        if hides_types and explanation.reason in ("NoHandler", "NoMatchingNode")
+        else explanation.text,
+        never=bool(explanation.fits) and all(fit.ever is False for fit in explanation.fits),
         left_s=None,
         first=id_text(first_id) if first_id else "",
     )
@@ -218,14 +223,14 @@ def _general_wait(count: int, reason: str, text: str) -> LiveWait:
     return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False, left_s=None)
 
 
-def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
+def _merge_by_reason(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
     """Merge the groups that have the same reason. A group keeps a type or a queue only if all its tasks share it."""
-    found: dict[tuple[str, str, bool], LiveWait] = {}
+    merged: dict[tuple[str, str, bool], LiveWait] = {}
     for wait in waits:
         key = (wait.reason, wait.text, wait.never)
-        one = found.setdefault(key, wait)
-        if one is not wait:
-            type = one.type if one.type == wait.type else ""
-            queue = one.queue if one.queue == wait.queue else ""
-            found[key] = replace(one, type=type, queue=queue, count=one.count + wait.count)
-    return found.values()
+        existing = merged.setdefault(key, wait)
+        if existing is not wait:
+            type = existing.type if existing.type == wait.type else ""
+            queue = existing.queue if existing.queue == wait.queue else ""
+            merged[key] = replace(existing, type=type, queue=queue, count=existing.count + wait.count)
+    return merged.values()

@@ -16,15 +16,15 @@ import msgspec
 from taskd.core.tasks.spec import ReturnedFiles
 from taskd.daemon.archive_access import ArchiveAccess, OnBytes
 from taskd.errors import Forbidden, NotFound, ProtocolError, TooLarge
-from taskd.files.after_files import append, directory_of
+from taskd.files.after_files import append, input_directory_name
 from taskd.files.archive import decompress
-from taskd.files.copies.copied_results import CopiedResults
+from taskd.files.copies.snapshot_results import SnapshotResults
 from taskd.files.manifest import read_manifest
 from taskd.schema.tasks import FILES_MAX, SnapshotFilesView
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 
-LINES_BYTES = 256 << 10  # Bytes of results read per step.
-COPY_INDEX_BYTES_MAX = 64 << 20  # The daemon sends no heartbeat while it decodes an index.
+READ_BATCH_BYTES = 256 << 10  # Bytes of results read per step.
+SNAPSHOT_INDEX_BYTES_MAX = 64 << 20  # The daemon sends no heartbeat while it decodes an index.
 
 
 class _EarlierResult(msgspec.Struct):
@@ -34,7 +34,7 @@ class _EarlierResult(msgspec.Struct):
     name: str = ""
     index: int | None = None
     files: ReturnedFiles | None = None
-    copy: SnapshotFilesView | None = None
+    snapshot: SnapshotFilesView | None = None
 
 
 _decode = msgspec.json.Decoder(_EarlierResult).decode
@@ -50,14 +50,14 @@ async def open_after_files(results_path: str, archives: ArchiveAccess, on_bytes:
         open(results_path, "rb") as results,  # noqa: ASYNC230 # opening a local file is fast
         tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as joined,
     ):
-        while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
-            for directory, source in await asyncio.to_thread(_append_small, lines, joined):
+        while lines := await asyncio.to_thread(results.readlines, READ_BATCH_BYTES):
+            for directory, source in await asyncio.to_thread(_append_inline, lines, joined):
                 if isinstance(source, ReturnedFiles):
                     await _append_result(joined, directory, source, archives, on_bytes)
-                elif (found := await _search_copy(source, archives, on_bytes)).members:
-                    _check_total_size(joined, found.size_bytes, archives.store.bytes_max)
+                elif (matches := await _search_snapshot(source, archives, on_bytes)).members:
+                    _check_total_size(joined, matches.size_bytes, archives.store.bytes_max)
                     with tempfile.TemporaryFile(dir=os.path.dirname(results_path)) as archive:
-                        await _pack_copied(found, archive, archives, on_bytes)
+                        await _pack_snapshot_files(matches, archive, archives, on_bytes)
                         await asyncio.to_thread(append, joined, directory, archive, on_bytes)
             on_bytes(sum(map(len, lines)))
             _check_total_size(joined, 0, archives.store.bytes_max)
@@ -71,50 +71,56 @@ async def _append_result(
     joined: BinaryIO, directory: str, files: ReturnedFiles, archives: ArchiveAccess, on_bytes: OnBytes
 ) -> None:
     """Append a task's result and the sent archives that hold its unchanged matches. The shim reports missing ones."""
-    with io.BytesIO(decompress(files.data)) if files.data else await _open(files.name, archives, on_bytes) as result:
+    with (
+        io.BytesIO(decompress(files.data))
+        if files.data
+        else await _open_archive(files.name, archives, on_bytes) as result
+    ):
         manifest = await asyncio.to_thread(read_manifest, result)
         _check_total_size(joined, result.seek(0, os.SEEK_END), archives.store.bytes_max)
         await asyncio.to_thread(append, joined, directory, result, on_bytes)
     for name in islice(manifest.unchanged, FILES_MAX):
         if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):
             continue
-        with contextlib.suppress(NotFound, TooLarge), await _open(name, archives, on_bytes) as sent:
+        with contextlib.suppress(NotFound, TooLarge), await _open_archive(name, archives, on_bytes) as sent:
             _check_total_size(joined, os.fstat(sent.fileno()).st_size, archives.store.bytes_max)
             await asyncio.to_thread(append, joined, directory, sent, on_bytes, name)
 
 
-async def _open(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> BinaryIO:
-    return os.fdopen(await archives.open(name, on_bytes, verifies=True), "rb")
+async def _open_archive(name: str, archives: ArchiveAccess, on_bytes: OnBytes) -> BinaryIO:
+    return os.fdopen(await archives.open(name, on_bytes, should_verify=True), "rb")
 
 
-async def _search_copy(copy: SnapshotFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> CopiedResults:
+async def _search_snapshot(snapshot: SnapshotFilesView, archives: ArchiveAccess, on_bytes: OnBytes) -> SnapshotResults:
     """Read a snapshot's index, and find the files that match the task's `fetch` patterns."""
-    with await _open(copy.index, archives, on_bytes) as index:
-        if os.fstat(index.fileno()).st_size > COPY_INDEX_BYTES_MAX:
+    with await _open_archive(snapshot.index, archives, on_bytes) as index:
+        if os.fstat(index.fileno()).st_size > SNAPSHOT_INDEX_BYTES_MAX:
             raise TooLarge(
                 "a task did not return its files, and its snapshot has too many: use `taskd fetch` and --send"
             )
-        return await asyncio.to_thread(CopiedResults, index, copy.directory, copy.fetch)
+        return await asyncio.to_thread(SnapshotResults, index, snapshot.directory, snapshot.fetch)
 
 
-async def _pack_copied(found: CopiedResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes) -> None:
+async def _pack_snapshot_files(
+    matches: SnapshotResults, archive: BinaryIO, archives: ArchiveAccess, on_bytes: OnBytes
+) -> None:
     """Write the matching files of a snapshot to `archive`, reading their contents from the snapshot's packs."""
-    await asyncio.to_thread(found.begin, archive)
-    for name in found.packs:
-        with await _open(name, archives, on_bytes) as pack:
-            await asyncio.to_thread(found.fill, archive, name, pack)
+    await asyncio.to_thread(matches.write_skeleton, archive)
+    for name in matches.packs:
+        with await _open_archive(name, archives, on_bytes) as pack:
+            await asyncio.to_thread(matches.fill, archive, name, pack)
 
 
-def _check_total_size(joined: BinaryIO, more_bytes: int, bytes_max: int) -> None:
+def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> None:
     """Raise TooLarge if the joined file would exceed `bytes_max`.
 
     The store's own limit is not enough, because it deduplicates identical files across array tasks.
     """
-    if joined.tell() + more_bytes > bytes_max:
+    if joined.tell() + extra_bytes > bytes_max:
         raise TooLarge(f"together they exceed [node] files_max, which is {bytes_max >> 20} MiB on this worker")
 
 
-def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:
+def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ReturnedFiles | SnapshotFilesView]]:
     """Append the inline archives of array tasks, which need no download and can be numerous.
 
     For every other task, return its directory along with its archive, or else the snapshot that may have its files.
@@ -126,20 +132,20 @@ def _append_small(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, Retur
         raise ProtocolError(f"a result cannot be read: {error}") from None
     for result in results:
         if result.files is not None:
-            _check_name(result, result.files.name)
-            directory = directory_of(result.id, result.name, result.index)
+            _check_archive_name(result, result.files.name)
+            directory = input_directory_name(result.id, result.name, result.index)
             if result.files.data is None or result.index is None:
                 stored.append((directory, result.files))
             else:
                 append(joined, directory, io.BytesIO(decompress(result.files.data)))
-        elif result.copy is not None:
-            _check_name(result, result.copy.index)
-            if result.copy.fetch:
-                stored.append((directory_of(result.id, result.name, result.index), result.copy))
+        elif result.snapshot is not None:
+            _check_archive_name(result, result.snapshot.index)
+            if result.snapshot.fetch:
+                stored.append((input_directory_name(result.id, result.name, result.index), result.snapshot))
     return stored
 
 
-def _check_name(result: _EarlierResult, name: str) -> None:
+def _check_archive_name(result: _EarlierResult, name: str) -> None:
     """Raise an error unless `name` is a valid archive name. The API leaves it empty for other users' tasks."""
     if not name:
         raise Forbidden(f"task {result.id} belongs to another user")

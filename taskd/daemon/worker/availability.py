@@ -12,13 +12,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.config.hours import minutes_closed
+from taskd.config.hours import minutes_until_available
 from taskd.core import events as ev
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError
-from taskd.protocol.messages import ClosedBy, Offer
-from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.protocol.messages import Offer, UnavailableCode
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX
 from taskd.schema.cluster import OwnWorker, PauseRequest
 from taskd.util.system.private_files import read_private, save_private
 
@@ -40,12 +40,12 @@ class Availability:
     """Marks a worker's offer as unavailable or available. The file at `path` persists a pause across restarts."""
 
     def __init__(self, path: Path) -> None:
-        self.out_of_order = ""  # set while the worker cannot run tasks (health.py)
-        self.lacks_only_disk_space = False
+        self.unhealthy_reason = ""  # set while the worker cannot run tasks (health.py)
+        self.is_only_low_on_disk = False
         self._path = path
-        self._saving = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
-        self._offered_cause: ClosedBy = ""
+        self._offered_code: UnavailableCode = ""
         self._offered_reason = ""  # the reason in the last offer
         self._offered_excuse_utc = 0.0
         self._pause: _Pause | None = None
@@ -60,15 +60,15 @@ class Availability:
         Records the hours and the reason, so that `watch` can detect when a new offer is due.
         """
         self._hours = hours
-        self._offered_cause, self._offered_reason = self._why_closed()
+        self._offered_code, self._offered_reason = self._unavailability()
         self._offered_excuse_utc = self._excused_until_utc()
         if not self._offered_reason:
             return offer
         return replace(
             offer,
             slots=0,
-            closed=self._offered_reason,
-            closed_by=self._offered_cause,
+            unavailable_reason=self._offered_reason,
+            unavailable_code=self._offered_code,
             excused_until_utc=self._offered_excuse_utc,
         )
 
@@ -78,21 +78,21 @@ class Availability:
         Outside its hours, that is until they start. During a pause, it may stay away until the cluster forgets it.
         """
         if self._pause is not None and time.time() < self._pause.until_utc:
-            return self._pause.until_utc + AWAY_MAX_S
+            return self._pause.until_utc + OUT_OF_SYNC_S_MAX
         now = datetime.now().replace(second=0, microsecond=0)  # local time
-        minutes = minutes_closed(self._hours, now) if self._hours else 0
+        minutes = minutes_until_available(self._hours, now) if self._hours else 0
         return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
-    def _why_closed(self) -> tuple[ClosedBy, str]:
+    def _unavailability(self) -> tuple[UnavailableCode, str]:
         """Return a code and a message for why this worker is unavailable. Both are empty if it is available."""
         now = datetime.now()  # local time
         if self._pause is not None and time.time() < self._pause.until_utc:
             until = datetime.fromtimestamp(self._pause.until_utc)
             return "pause", f"paused by {self._pause.user} until {_format_time(until, now)}"
-        minutes = minutes_closed(self._hours, now) if self._hours else 0
-        if self.out_of_order:
-            allows_exec = self.lacks_only_disk_space and not minutes
-            return "disk" if allows_exec else "fault", self.out_of_order
+        minutes = minutes_until_available(self._hours, now) if self._hours else 0
+        if self.unhealthy_reason:
+            allows_exec = self.is_only_low_on_disk and not minutes
+            return "disk" if allows_exec else "fault", self.unhealthy_reason
         if minutes:
             return "hours", f"closed until {_format_time(now + timedelta(minutes=minutes), now)} by its hours"
         return "", ""
@@ -101,8 +101,8 @@ class Availability:
         """Send the node a new offer whenever this worker's availability changes, until canceled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            offered = (self._offered_cause, self._offered_reason, self._offered_excuse_utc)
-            if (*self._why_closed(), self._excused_until_utc()) != offered:
+            offered = (self._offered_code, self._offered_reason, self._offered_excuse_utc)
+            if (*self._unavailability(), self._excused_until_utc()) != offered:
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(
@@ -112,18 +112,18 @@ class Availability:
         self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
         node = shell.node
         assert node.worker is not None
-        shell.post_event(ev.OfferChanged(offer(), ends_running=wanted is not None and wanted.stop))
-        answer = OwnWorker(node.info.name, self._offered_reason, node.worker.running_count)
-        async with self._saving:
+        shell.post_event(ev.OfferChanged(offer(), stops_running=wanted is not None and wanted.stop))
+        response = OwnWorker(node.info.name, self._offered_reason, node.worker.running_count)
+        async with self._save_lock:
             try:
                 await asyncio.to_thread(self._save)
             except ConfigError as error:
                 log("warning", "a restart will undo the last pause or resume", reason=error.message)
-        return answer
+        return response
 
     def _save(self) -> None:
         save_private(self._path, msgspec.json.encode(self._pause).decode(), force=True)
 
 
-def _format_time(then: datetime, now: datetime) -> str:
-    return f"{then:%H:%M}" if then - now < timedelta(days=1) else f"{then:%d %b %H:%M}"
+def _format_time(when: datetime, now: datetime) -> str:
+    return f"{when:%H:%M}" if when - now < timedelta(days=1) else f"{when:%d %b %H:%M}"

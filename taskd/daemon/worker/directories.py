@@ -18,7 +18,7 @@ STATES_S_MAX = 5.0
 FILES_S_MAX = 100.0  # A million files take about 20 s.
 
 
-class DirectoryAnswers:
+class DirectoryQueryHandler:
     """Handles directory queries without taking a slot, even while the worker is paused or drained.
 
     `files` is the file server's socket and secret.
@@ -30,7 +30,7 @@ class DirectoryAnswers:
         self._files = files
         self._readers = FairShare(READERS_MAX, OWNER_READERS_MAX)
 
-    async def answer(self, query: DirectoryQuery) -> bytes:
+    async def handle(self, query: DirectoryQuery) -> bytes:
         """Handle a query and return the msgpack response. Raises NotFound, Unavailable."""
         if problem := self._supervisor.problem():
             raise Unavailable(problem.text)
@@ -48,8 +48,6 @@ class DirectoryAnswers:
         # Each origin has a separate share. Otherwise root on another worker could exhaust any owner's by impersonating
         # them.
         owner = f"{query.directory.origin}:{query.directory.owner}"
-        await self._readers.take(owner, 1)
-        reader = DirectoryReader(
-            self._context, self._supervisor, self._files, lambda: self._readers.give_back(owner, 1)
-        )
-        return await reader.ask(query)
+        await self._readers.acquire(owner, 1)
+        reader = DirectoryReader(self._context, self._supervisor, self._files, lambda: self._readers.release(owner, 1))
+        return await reader.run_query(query)

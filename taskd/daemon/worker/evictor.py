@@ -20,15 +20,15 @@ from taskd.core.tasks.spec import TaskSpec
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.task_archives import TaskArchives
-from taskd.files.eviction import DiskState, Rank, StoredItem, evict, surplus, unused
-from taskd.files.left_files import NO_USAGE, DiskUsage
-from taskd.fileserver.blob_store import OldArchive
+from taskd.files.eviction import DiskState, Rank, StoredItem, reclaimable_usage, select_evictions, select_surplus
+from taskd.files.leftover_files import NO_USAGE, DiskUsage
+from taskd.fileserver.blob_store import EvictableArchive
 from taskd.protocol.messages import AttemptKey
 from taskd.util.formats.sizes import format_size
 from taskd.worker.runner.output.retention import OutputRetention
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.disk_room import measure_disk
-from taskd.worker.supervisor.messages import LISTING_S_MAX, DiskContent, RoomMade, RoomWanted, TaskNeeds
+from taskd.worker.supervisor.disk_space import measure_disk
+from taskd.worker.supervisor.messages import LISTING_S_MAX, DiskContent, FreeSpaceRequest, FreeSpaceResponse, TaskNeeds
 from taskd.worker.supervisor.shim.task_setup import needed_keys
 
 CHECK_S = 5.0  # For the daemon's disks. The supervisor watches its own.
@@ -36,7 +36,7 @@ DOWNLOAD_CHECK_S = 1.0  # While a download waits for uploads to free space.
 STAYS_FULL_S = 10.0  # By then, a task that filled the disk has usually failed and its TMPDIR is gone.
 SCHEDULER_MARGIN = 1.25  # Multiplies the free space below which a scheduler on this node rejects tasks.
 
-Assigned = Callable[[], Mapping[AttemptKey, TaskSpec]]
+GetAssigned = Callable[[], Mapping[AttemptKey, TaskSpec]]
 
 
 class Evictor:
@@ -52,55 +52,55 @@ class Evictor:
     ) -> None:
         self._files = files
         self._store = files.access.store
-        self._old: dict[str, OldArchive] = {}  # by name, as of `_evictable_version`
-        self._old_version: tuple[int, ...] = ()
+        self._evictable_archives: dict[str, EvictableArchive] = {}  # by name, as of `_evictable_version`
+        self._evictable_version: tuple[int, ...] = ()
         self._archives = archives
         self._output = output
         self._supervisor = supervisor
         self._output_bytes_max = output_bytes_max
-        self._requests: list[RoomWanted] = []
-        self._for_archives: dict[DiskUsage, asyncio.Event] = {}  # by required free space
-        self._passing = NO_USAGE  # on the archive disk, as of the last listing: see DiskContent
+        self._requests: list[FreeSpaceRequest] = []
+        self._archive_requests: dict[DiskUsage, asyncio.Event] = {}  # by required free space
+        self._in_transit = NO_USAGE  # on the archive disk, as of the last listing: see DiskContent
         self._evictable = NO_USAGE  # on the same disk and as of the same listing, without the archives
         self._full_since: dict[int, float] = {}  # by device; monotonic
         self._has_work = asyncio.Event()
 
-    def on_room_wanted(self, request: RoomWanted) -> None:
+    def on_space_requested(self, request: FreeSpaceRequest) -> None:
         """Queue the supervisor's request for free space, and wake `run`."""
         self._requests.append(request)
         self._has_work.set()
 
     def on_output_kept(self) -> None:
         """Wake `run` if the output that was just stored brings the total over its limit."""
-        if self._output.is_too_much(self._output_bytes_max):
+        if self._output.is_over_limit(self._output_bytes_max):
             self._has_work.set()
 
-    async def make_room_for_store(self, free_bytes: int) -> int:
+    async def reclaim_for_store(self, free_bytes: int) -> int:
         """Evict until the file store's disk has `free_bytes` free, if possible.
 
         Returns how many more bytes could be evicted there, excluding the store's own archives.
         """
-        await self._request_room_for_archive(free_bytes)
+        await self._request_archive_space(free_bytes)
         return self._evictable.size_bytes
 
-    async def make_room_for_download(self, free_bytes: int) -> None:
+    async def reclaim_for_download(self, free_bytes: int) -> None:
         """Evict until the archive disk has `free_bytes` free, if possible. Raises OSError.
 
         Also waits for files in transit if they would free the remainder.
         """
         while True:
-            await self._request_room_for_archive(free_bytes)
+            await self._request_archive_space(free_bytes)
             disk, _ = await asyncio.to_thread(self._measure_disks)
-            if not 0 < free_bytes - disk.free.size_bytes <= self._passing.size_bytes:
+            if not 0 < free_bytes - disk.free.size_bytes <= self._in_transit.size_bytes:
                 return
             await asyncio.sleep(DOWNLOAD_CHECK_S)
 
-    async def _request_room_for_archive(self, free_bytes: int) -> None:
+    async def _request_archive_space(self, free_bytes: int) -> None:
         """Request `free_bytes` on the archive disk, and wait until `run` has tried to free them."""
         self._has_work.set()
-        await self._for_archives.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
+        await self._archive_requests.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
 
-    async def run(self, assigned: Assigned) -> None:
+    async def run(self, assigned: GetAssigned) -> None:
         """Check the disks every CHECK_S and on request, evicting as needed, until canceled.
 
         `assigned` returns the attempts that are running or queued on this worker.
@@ -109,89 +109,95 @@ class Evictor:
             self._has_work.clear()
             requests = self._requests
             self._requests = []
-            for_archives = self._for_archives
-            self._for_archives = {}
+            archive_requests = self._archive_requests
+            self._archive_requests = {}
             try:
-                await self._evict_if_needed(assigned, requests, list(for_archives))
+                await self._evict_if_needed(assigned, requests, list(archive_requests))
             except OSError as error:
                 log("error", "cannot evict stored task files", reason=str(error))
-            for is_done in for_archives.values():
+            for is_done in archive_requests.values():
                 is_done.set()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._has_work.wait(), CHECK_S)
 
     async def _evict_if_needed(
-        self, assigned: Assigned, requests: list[RoomWanted], of_archives: list[DiskUsage]
+        self, assigned: GetAssigned, requests: list[FreeSpaceRequest], archive_needs: list[DiskUsage]
     ) -> None:
         """Evict if a disk is low on space, space was requested, or there is too much output. Raises OSError.
 
         `requests` come from the supervisor, which gets its replies here. `archive_needs` lists the amounts of free
         space required on the archive disk.
         """
-        await asyncio.to_thread(self._output.save)
+        await asyncio.to_thread(self._output.save_index)
         archives_disk, output_disk = await asyncio.to_thread(self._measure_disks)
-        is_requested = bool(requests or of_archives)
+        is_requested = bool(requests or archive_needs)
         if not self._files.access.is_cache:
-            of_scheduler = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
-            of_archives = [*of_archives, of_scheduler]
-        is_short = archives_disk.is_short or output_disk.is_short or bool(self._full_since)
-        is_needed = is_requested or any(need.exceeds(archives_disk.free) for need in of_archives)
-        if not (is_short or is_needed or self._output.is_too_much(self._output_bytes_max)):
+            scheduler_need = DiskUsage(self._files.process.config.scheduler.free_disk_min_bytes).times(SCHEDULER_MARGIN)
+            archive_needs = [*archive_needs, scheduler_need]
+        is_low = archives_disk.is_low_on_space or output_disk.is_low_on_space or bool(self._full_since)
+        is_needed = is_requested or any(need.exceeds(archives_disk.free) for need in archive_needs)
+        if not (is_low or is_needed or self._output.is_over_limit(self._output_bytes_max)):
             return
 
         def needs_on(content: DiskContent) -> list[DiskUsage]:
             """Return the space requests that apply to this disk."""
             needs = [request.need for request in requests if request.device == content.disk.device]
             if content.disk.device == archives_disk.device:
-                needs += self._archive_needs(of_archives, content)
+                needs += self._archive_needs(archive_needs, content)
             return needs
 
-        left = await self._make_room(assigned, needs_on)
-        on_archives_disk = left.get(archives_disk.device, DiskContent(archives_disk, []))
-        self._passing = on_archives_disk.passing
-        self._evictable = unused((item for item in on_archives_disk.items if item.kind != "archive"), Rank.RESULT)
+        remaining = await self._reclaim_space(assigned, needs_on)
+        on_archives_disk = remaining.get(archives_disk.device, DiskContent(archives_disk, []))
+        self._in_transit = on_archives_disk.in_transit
+        self._evictable = reclaimable_usage(
+            (item for item in on_archives_disk.items if item.kind != "archive"), Rank.RESULT
+        )
         for request in requests:
-            removable = unused(left[request.device].items, Rank.RESULT) if request.device in left else NO_USAGE
-            self._supervisor.report_room(RoomMade(request.call, removable))
+            removable = (
+                reclaimable_usage(remaining[request.device].items, Rank.RESULT)
+                if request.device in remaining
+                else NO_USAGE
+            )
+            self._supervisor.send_space_response(FreeSpaceResponse(request.call, removable))
 
-    def _archive_needs(self, wanted: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
+    def _archive_needs(self, requested: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
         """Convert the free space requested for archives into eviction targets."""
         if self._files.access.is_cache:
-            return list(wanted)
+            return list(requested)
         # Files in transit free no space for the store, because they are being uploaded to it.
-        passing = DiskUsage(content.passing.size_bytes)
-        return [free.plus(passing) for free in wanted if free.exceeds(content.disk.free)]
+        in_transit = DiskUsage(content.in_transit.size_bytes)
+        return [free.plus(in_transit) for free in requested if free.exceeds(content.disk.free)]
 
-    async def _make_room(
-        self, assigned: Assigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
+    async def _reclaim_space(
+        self, assigned: GetAssigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
     ) -> dict[int, DiskContent]:
         """Evict until nothing more is selected, and return what remains on each device. Raises OSError."""
         tried: set[str] = set()  # A directory that cannot be removed must not block the others.
         while True:
-            disks, is_complete = await self._list(assigned, tried)
+            disks, is_complete = await self._list_items(assigned, tried)
             count_before = len(tried)
             for device, content in disks.items():
-                chosen, reason = self._choose(content, needs_on(content), is_complete=is_complete)
+                chosen, reason = self._choose_victims(content, needs_on(content), is_complete=is_complete)
                 if chosen:
                     await self._remove(device, chosen, reason)
                     tried.update(item.name for item in chosen)
             if len(tried) == count_before:
                 return disks
 
-    def _choose(
+    def _choose_victims(
         self, content: DiskContent, needs: Sequence[DiskUsage], *, is_complete: bool
     ) -> tuple[list[StoredItem], str]:
         """Select the items to delete next from one disk, with a reason for the log."""
         items = content.items
-        if chosen := surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
+        if chosen := select_surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
             return chosen, "the worker has too much output"
-        if chosen := surplus([item for item in items if item.kind == "directory"]):
+        if chosen := select_surplus([item for item in items if item.kind == "directory"]):
             return chosen, "the worker has too many directories"
         if not is_complete:  # The supervisor may have caches, which must be evicted before any output.
             items = [item for item in items if item.rank is Rank.CACHE]
         if self._stays_full(content.disk):
             needs = [*needs, content.disk.minimum]
-        return evict(items, content.disk, needs, content.passing), "their space is needed"
+        return select_evictions(items, content.disk, needs, content.in_transit), "their space is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
         """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S."""
@@ -216,30 +222,34 @@ class Evictor:
             self._files.deletion.remove_cached(names)
         else:
             for name in names:
-                self._store.evict(self._old[name])
+                self._store.evict(self._evictable_archives[name])
 
     # -- Listing -------------------------------------------------------------------------------------------------------
 
-    async def _list(self, assigned: Assigned, left_out: Container[str]) -> tuple[dict[int, DiskContent], bool]:
+    async def _list_items(self, assigned: GetAssigned, excluded: Container[str]) -> tuple[dict[int, DiskContent], bool]:
         """Return all stored items by device, and whether the supervisor's are included. Raises OSError."""
-        of_supervisor: list[DiskContent] = []
+        supervisor_disks: list[DiskContent] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTING_S_MAX):
                 needs = {_needs_of(key, spec) for key, spec in assigned().items()}
-                of_supervisor = await self._supervisor.list_stored(list(needs))
-        in_use = {name for spec in assigned().values() if spec.files is not None for name in spec.files.needed}
-        own = await asyncio.to_thread(self._list_own, in_use | self._archives.in_use())
+                supervisor_disks = await self._supervisor.list_stored(list(needs))
+        in_use = {
+            name for spec in assigned().values() if spec.files is not None for name in spec.files.required_archives
+        }
+        daemon_disks = await asyncio.to_thread(self._list_daemon_items, in_use | self._archives.in_use())
         disks: dict[int, DiskContent] = {}
-        for content in (*of_supervisor, *own):  # Only the supervisor knows what is in transit.
-            whole = disks.setdefault(content.disk.device, DiskContent(content.disk, [], content.passing))
-            whole.items.extend(item for item in content.items if item.name not in left_out)
-        return disks, bool(of_supervisor)
+        for content in (*supervisor_disks, *daemon_disks):  # Only the supervisor knows what is in transit.
+            merged = disks.setdefault(content.disk.device, DiskContent(content.disk, [], content.in_transit))
+            merged.items.extend(item for item in content.items if item.name not in excluded)
+        return disks, bool(supervisor_disks)
 
-    def _list_own(self, archives_in_use: Container[str]) -> list[DiskContent]:
+    def _list_daemon_items(self, archives_in_use: Container[str]) -> list[DiskContent]:
         """List what the daemon itself stores: archives and output. Blocking. Raises OSError."""
-        archives = self._cached_archives(archives_in_use) if self._files.access.is_cache else self._old_archives()
+        archives = (
+            self._cached_archives(archives_in_use) if self._files.access.is_cache else self._list_evictable_archives()
+        )
         archives_disk, output_disk = self._measure_disks()
-        return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.items())]
+        return [DiskContent(archives_disk, archives), DiskContent(output_disk, self._output.scan_items())]
 
     def _cached_archives(self, in_use: Container[str]) -> list[StoredItem]:
         return [
@@ -247,15 +257,15 @@ class Evictor:
             for name, used_utc, size_bytes in self._store.all()
         ]
 
-    def _old_archives(self) -> list[StoredItem]:
+    def _list_evictable_archives(self) -> list[StoredItem]:
         """List the evictable results and snapshots in the file store, for a node that is also a scheduler."""
-        if (version := self._store.old_version()) != self._old_version:
-            self._old = {archive.name: archive for archive in self._store.all_old()}
-            self._old_version = version
+        if (version := self._store.evictable_version()) != self._evictable_version:
+            self._evictable_archives = {archive.name: archive for archive in self._store.list_evictable()}
+            self._evictable_version = version
         items = []
-        for name, kind, owner, ended_utc, size_bytes in self._old.values():
+        for name, kind, owner, finished_utc, size_bytes in self._evictable_archives.values():
             # Snapshots are backdated so that they are evicted before results.
-            used_utc = ended_utc if kind == "results" else ended_utc - HISTORY_S
+            used_utc = finished_utc if kind == "results" else finished_utc - HISTORY_S
             items.append(StoredItem("archive", name, Rank.RESULT, DiskUsage(size_bytes, 1), used_utc, owner=owner))
         return items
 

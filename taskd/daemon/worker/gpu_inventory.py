@@ -10,8 +10,8 @@ import os
 import re
 from math import ceil
 
-from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, MIXED, RANGE_SIGN
-from taskd.core.tasks.spec import to_thousandths
+from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, MIXED, RANGE_SEPARATOR
+from taskd.core.tasks.spec import to_milli_units
 from taskd.daemon.worker.devices import GpuSet
 from taskd.errors import short_list
 from taskd.util.formats.natural_order import natural_key
@@ -19,7 +19,7 @@ from taskd.util.formats.problem import Problem
 from taskd.worker.supervisor.messages import FoundGpu, GpuListing, GpuPlatform, GpusChecked
 
 MODEL_CHARS_MAX = 64
-PROGRAMS_NAMED_MAX = 5
+PROGRAMS_LISTED_MAX = 5
 BEING_CHECKED = "still being checked"
 OUT_OF_ORDER = "out of order (see `taskd status`)"
 _UNKNOWN_ADVICE = "run `nvidia-smi` on that machine. If it hangs or fails too, repair the driver or restart the machine"
@@ -31,7 +31,7 @@ _MIG_ADVICE = 'list its instances with `nvidia-smi -L`, and specify them in the 
 GpuSetting = float | tuple[str, ...]  # [worker] gpus
 
 
-def named_gpus(setting: GpuSetting) -> tuple[str, ...] | None:
+def configured_gpus(setting: GpuSetting) -> tuple[str, ...] | None:
     """Return the GPUs that the setting specifies by list or count, or None for all detected GPUs."""
     if isinstance(setting, tuple):
         return setting
@@ -43,7 +43,7 @@ class GpuInventory:
 
     def __init__(self, setting: GpuSetting) -> None:
         self.setting = setting
-        self.has_verdict = False  # whether the first check has finished or is overdue
+        self.is_checked = False  # whether the first check has finished or is overdue
         self._platform: GpuPlatform = ""
         # Neither of the next two subsumes the other. A card has a number before any check finds its UUID, and a small
         # AMD display GPU has an ID but its number is not offered.
@@ -62,9 +62,9 @@ class GpuInventory:
 
         The set of expected cards never shrinks, so that a disappearing card is detected.
         """
-        if not report.is_checked and not report.error and self.has_verdict:
+        if not report.is_checked and not report.error and self.is_checked:
             return  # The check is still running.
-        self.has_verdict = report.is_checked or bool(report.error)
+        self.is_checked = report.is_checked or bool(report.error)
         self._platform = report.platform or self._platform
         self._error = report.error
         if report.is_checked:
@@ -84,18 +84,18 @@ class GpuInventory:
     @property
     def names(self) -> tuple[str, ...]:
         """This worker's GPU names, as used in CUDA_VISIBLE_DEVICES."""
-        named = named_gpus(self.setting)
-        if named is not None:
-            return named
+        configured = configured_gpus(self.setting)
+        if configured is not None:
+            return configured
         found = sorted({*self._expected_numbers, *self._numbers}, key=natural_key)
         return tuple(filter(self._is_visible, found))
 
     @property
     def usable(self) -> list[str]:
         """The GPUs that work, even if busy. Empty after a global fault, because one lost GPU can stop CUDA on all."""
-        if not self.has_verdict or self._faults():
+        if not self.is_checked or self._global_faults():
             return []
-        return [name for name in self.names if self._own_problem(name) is None]
+        return [name for name in self.names if self._gpu_problem(name) is None]
 
     def gpu_set(self) -> GpuSet:
         """Return all of this worker's GPUs, marking as excluded those that are unchecked, broken, or used by others."""
@@ -105,19 +105,19 @@ class GpuInventory:
         busy = {name: gpu for name, gpu in listed.items() if name in usable and gpu.processes}
         reasons = []
         if len(usable) < len(names):
-            reasons.append(OUT_OF_ORDER if self.has_verdict else BEING_CHECKED)
+            reasons.append(OUT_OF_ORDER if self.is_checked else BEING_CHECKED)
         if busy:
             programs = {process.program or "an unknown program" for gpu in busy.values() for process in gpu.processes}
-            reasons.append(f"in use outside taskd by {short_list(sorted(programs), PROGRAMS_NAMED_MAX)}")
+            reasons.append(f"in use outside taskd by {short_list(sorted(programs), PROGRAMS_LISTED_MAX)}")
         count: float = len(names)
         if not isinstance(self.setting, tuple) and self.setting > 0:
             count = self.setting  # It may be a fraction.
         available = set(usable) - busy.keys()
         return GpuSet(
             names=names,
-            amount=to_thousandths(count),
-            withheld=frozenset(names) - available,
-            withheld_because=", or ".join(reasons),
+            amount=to_milli_units(count),
+            excluded=frozenset(names) - available,
+            excluded_reason=", or ".join(reasons),
             variables=self._variables(),
             uuids={name: uuid for name in names if (uuid := self._uuid_of(name))},
         )
@@ -129,19 +129,19 @@ class GpuInventory:
     def labels(self) -> dict[str, str]:
         """Return the GPU model and memory labels. A task can get any of the GPUs, so a label must hold for all."""
         described = self._by_name(self._last_healthy_gpus)
-        gpus = [described.get(name) for name in self.names if self._faults() or self._own_problem(name) is None]
+        gpus = [described.get(name) for name in self.names if self._global_faults() or self._gpu_problem(name) is None]
         labels = {GPU_MODEL_LABEL: _model_label(gpus), GPU_MEMORY_LABEL: _memory_label(gpus)}
         return {label: value for label, value in labels.items() if value}
 
     def problems(self) -> list[Problem]:
         """Return the problems that prevent GPUs from being used or checked."""
         # Many machines without a GPU have nvidia-smi because they were provisioned like those with one.
-        has_no_gpu = not self.names and (self._listing.fault is None or self._listing.lacks_driver)
+        has_no_gpu = not self.names and (self._listing.fault is None or self._listing.is_driver_missing)
         if has_no_gpu or self.setting == ():
             return []
-        found = self._faults()
+        found = self._global_faults()
         if not found:
-            found = [problem for problem in map(self._own_problem, self.names) if problem is not None]
+            found = [problem for problem in map(self._gpu_problem, self.names) if problem is not None]
         if self._error:
             text = f"{self._error}, so taskd does not notice if a GPU breaks, recovers, or is used by another program"
             found.append(Problem("gpu", text, _UNKNOWN_ADVICE))
@@ -159,13 +159,13 @@ class GpuInventory:
         if visible is None:
             return True
         uuid = self._expected_uuids.get(number, "")
-        return any(_is_name_of(name, number, uuid) for name in visible)
+        return any(_matches_gpu(name, number, uuid) for name in visible)
 
-    def _faults(self) -> list[Problem]:
+    def _global_faults(self) -> list[Problem]:
         """The problems that affect all GPUs: a fault in the listing, or a device file that tasks cannot open."""
         return [fault for fault in (self._listing.fault, self._file_fault) if fault is not None]
 
-    def _own_problem(self, name: str) -> Problem | None:
+    def _gpu_problem(self, name: str) -> Problem | None:
         """Return the problem that makes this GPU unusable even though the driver works, if any."""
         if self._is_missing(name):
             return Problem("gpu", self._missing_text(name), _MISSING_ADVICE, name)
@@ -173,10 +173,10 @@ class GpuInventory:
         if are_cards_chosen and self._uuids.get(name) != self._expected_uuids.get(name):
             text = f"a GPU has vanished, so the number {name} now means another card, which no task gets"
             return Problem("gpu", text, _MISSING_ADVICE, name)
-        gpu = _find(name, self._listing.gpus)
+        gpu = _find_gpu(name, self._listing.gpus)
         if gpu is None:
             return None
-        first_name = next(other for other in self.names if _find(other, (gpu,)))
+        first_name = next(other for other in self.names if _find_gpu(other, (gpu,)))
         if first_name != name:
             text = f"the settings list one GPU twice, as {first_name} and as {name}"
             return Problem("gpu", text, "remove one of these names from [worker] gpus", name)
@@ -206,18 +206,18 @@ class GpuInventory:
                 return False
             return not any(uuid.startswith(name) for uuid in instances)
         if self._listing.gpus:
-            return _find(name, self._listing.gpus) is None
+            return _find_gpu(name, self._listing.gpus) is None
         if name in self._expected_uuids and name not in self._uuids:
             return True
         return name in self._expected_numbers and name not in self._numbers
 
     def _uuid_of(self, name: str) -> str:
         """Return the UUID of the GPU with this name, or "" if unknown."""
-        return next((uuid for number, uuid in self._uuids.items() if _is_name_of(name, number, uuid)), "")
+        return next((uuid for number, uuid in self._uuids.items() if _matches_gpu(name, number, uuid)), "")
 
     def _by_name(self, gpus: tuple[FoundGpu, ...]) -> dict[str, FoundGpu]:
         """Map this worker's GPU names to their descriptions in `gpus`. Names without one are omitted."""
-        found = {name: _find(name, gpus) for name in self.names}
+        found = {name: _find_gpu(name, gpus) for name in self.names}
         return {name: gpu for name, gpu in found.items() if gpu is not None}
 
     def _variables(self) -> tuple[str, ...]:
@@ -225,26 +225,26 @@ class GpuInventory:
 
         They are also set while GPUs may still appear, so that a task cannot use those of a driver that loads late.
         """
-        may_get_gpus = not self.has_verdict or self._listing.fault is not None or bool(self._error)
+        can_gpus_appear = not self.is_checked or self._listing.fault is not None or bool(self._error)
         has_gpus = bool(self.names or self._numbers)  # GPUs that the daemon must not use are hidden from tasks too.
-        if self.setting == () or not (has_gpus or may_get_gpus):
+        if self.setting == () or not (has_gpus or can_gpus_appear):
             return ()
         if self._platform == "amd":  # Its libraries also obey CUDA_VISIBLE_DEVICES, and would select twice.
             return ("ROCR_VISIBLE_DEVICES",)
         return ("CUDA_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 
 
-def model_word(gpu: FoundGpu) -> str:
+def model_slug(gpu: FoundGpu) -> str:
     """Return the GPU model as a shell-safe slug such as "GeForce-RTX-4090", or "" if unknown."""
     words = re.findall(r"[A-Za-z0-9.]+", gpu.model.removeprefix("NVIDIA "))
     return "-".join(words)[:MODEL_CHARS_MAX]
 
 
-def _find(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:
-    return next((gpu for gpu in gpus if _is_name_of(name, gpu.index, gpu.uuid)), None)
+def _find_gpu(name: str, gpus: tuple[FoundGpu, ...]) -> FoundGpu | None:
+    return next((gpu for gpu in gpus if _matches_gpu(name, gpu.index, gpu.uuid)), None)
 
 
-def _is_name_of(name: str, number: str, uuid: str) -> bool:
+def _matches_gpu(name: str, number: str, uuid: str) -> bool:
     """Whether `name` refers to this GPU, by number or UUID prefix as in CUDA_VISIBLE_DEVICES."""
     if name.isdecimal():
         return name == number
@@ -252,7 +252,7 @@ def _is_name_of(name: str, number: str, uuid: str) -> bool:
 
 
 def _model_label(gpus: list[FoundGpu | None]) -> str:
-    models = {"" if gpu is None else model_word(gpu) for gpu in gpus}
+    models = {"" if gpu is None else model_slug(gpu) for gpu in gpus}
     return MIXED if len(models) > 1 else next(iter(models), "")
 
 
@@ -268,4 +268,4 @@ def _memory_label(gpus: list[FoundGpu | None]) -> str:
         return MIXED
     if min(sizes_gib) == max(sizes_gib):
         return f"{sizes_gib[0]}GiB"
-    return f"{min(sizes_gib)}GiB{RANGE_SIGN}{max(sizes_gib)}GiB"
+    return f"{min(sizes_gib)}GiB{RANGE_SEPARATOR}{max(sizes_gib)}GiB"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from taskd.daemon.logs import log
 from taskd.daemon.worker.devices import Devices
-from taskd.daemon.worker.gpu_inventory import GpuInventory, GpuSetting, model_word, named_gpus
+from taskd.daemon.worker.gpu_inventory import GpuInventory, GpuSetting, configured_gpus, model_slug
 from taskd.protocol.messages import GPU_OWNERS_MAX, GPUS_MAX, GpuUsage
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.messages import FoundGpu, GpusChecked, QueryGpus
@@ -47,16 +47,16 @@ class GpuMonitor:
         self._on_change = on_change
         self._restart_handlers = restart_handlers
         self._query_s_max = query_s_max
-        self._answered = asyncio.Event()
+        self._report_received = asyncio.Event()
         self._are_handlers_stale = False
-        self.change(setting)
+        self.apply_setting(setting)
 
-    def change(self, setting: GpuSetting) -> None:
+    def apply_setting(self, setting: GpuSetting) -> None:
         """Apply a new value of [worker] gpus. An empty list turns GPUs and their checks off."""
         if self.inventory.setting == ():  # Nothing was checked while GPUs were off.
             self.inventory = GpuInventory(setting)
         self.inventory.setting = setting
-        self._supervisor.name_gpus(named_gpus(setting))
+        self._supervisor.set_configured_gpus(configured_gpus(setting))
         self._update_devices()
 
     async def open(self) -> None:
@@ -79,18 +79,20 @@ class GpuMonitor:
 
     def usage(self) -> tuple[GpuUsage, ...]:
         """Return the usage of this worker's GPUs that nvidia-smi lists."""
-        gpus = [_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in self.inventory.listed().items()]
+        gpus = [
+            _gpu_usage(name, gpu, self._devices.owners_of_gpu(name)) for name, gpu in self.inventory.listed().items()
+        ]
         return tuple(gpus[:GPUS_MAX])
 
     async def _request_report(self, wait_s: float) -> None:
         """Request a GPU check from the supervisor and wait up to `wait_s`. A late report is still applied."""
         if self.inventory.setting == ():
             return
-        self._answered.clear()
+        self._report_received.clear()
         self._supervisor.query_gpus(QueryGpus(self._query_s_max), self._on_report)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                await self._answered.wait()
+                await self._report_received.wait()
 
     def _on_report(self, report: GpusChecked) -> None:
         """Update the inventory and the devices from the supervisor's report, and log new problems."""
@@ -99,9 +101,9 @@ class GpuMonitor:
         for problem in self.inventory.problems():
             if problem.subject not in known:
                 log("warning", "a problem with GPUs", problem=problem.text, advice=problem.advice)
-        if self.inventory.has_verdict and not self.inventory.usable:
+        if self.inventory.is_checked and not self.inventory.usable:
             self._are_handlers_stale = True
-        self._answered.set()
+        self._report_received.set()
         self._update_devices()
         self._on_change()
 
@@ -109,21 +111,21 @@ class GpuMonitor:
         """Pass the current GPUs to `Devices`. All are excluded until the handler processes have been restarted."""
         gpus = self.inventory.gpu_set()
         if self._are_handlers_stale and self.inventory.usable:
-            gpus = replace(gpus, withheld=frozenset(gpus.names), withheld_because="about to be offered again")
-        self._devices.change_gpus(gpus)
+            gpus = replace(gpus, excluded=frozenset(gpus.names), excluded_reason="about to be offered again")
+        self._devices.set_gpus(gpus)
 
 
-def _usage(name: str, gpu: FoundGpu, owners: tuple[str, ...]) -> GpuUsage:
+def _gpu_usage(name: str, gpu: FoundGpu, owners: tuple[str, ...]) -> GpuUsage:
     return GpuUsage(
         name=name,
-        model=model_word(gpu),
-        memory_bytes=_bytes(gpu.memory_mib),
-        memory_used_bytes=_bytes(gpu.memory_used_mib),
+        model=model_slug(gpu),
+        memory_bytes=_mib_to_bytes(gpu.memory_mib),
+        memory_used_bytes=_mib_to_bytes(gpu.memory_used_mib),
         load=None if gpu.load_percent is None else min(1.0, gpu.load_percent / 100),
         is_used_outside=bool(gpu.processes),
         owners=owners[:GPU_OWNERS_MAX],
     )
 
 
-def _bytes(size_mib: int | None) -> int | None:
+def _mib_to_bytes(size_mib: int | None) -> int | None:
     return None if size_mib is None else size_mib << 20

@@ -39,7 +39,7 @@ from taskd.worker.supervisor.machine_check import (
 
 CHECK_S = 3.0
 SUPERVISOR_CHECK_S = 8.0  # Interval between supervisor checks while healthy. Each check costs a fork.
-ANSWER_WAIT_S = 1.0  # A slower check keeps running, and its previous result is used meanwhile.
+CHECK_WAIT_S = 1.0  # A slower check keeps running, and its previous result is used meanwhile.
 DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to create a file.
 # To avoid flapping, a problem clears only when twice the required amount has been free for RECOVERY_S.
 RECOVERY_MARGIN = 2
@@ -75,8 +75,8 @@ class WorkerHealth:
         self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
         self._minor_problems: list[Problem] = []  # findings that do not prevent tasks from running
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
-        self._held_ends: list[AttemptEnded] = []
-        self._check_wanted = asyncio.Event()
+        self._held_attempts: list[AttemptEnded] = []
+        self._check_requested = asyncio.Event()
         self._is_pressure_suspected = False
         self._is_stopping = False
 
@@ -85,18 +85,18 @@ class WorkerHealth:
         return [*self._problems.values(), *self._minor_problems]
 
     @property
-    def why_closed(self) -> str:
+    def unavailable_reason(self) -> str:
         """A fixed phrase for the oldest problem, for use in the offer. Empty if the worker is healthy.
 
         The problem's own text contains changing numbers, and each change would trigger a new offer.
         """
-        if self.lacks_only_disk_space:
+        if self.is_only_low_on_disk:
             return f"out of order: {_SUMMARIES[DISK_PRESSURE]}"
         kind = next((kind for kind, _ in self._problems if kind != DISK_PRESSURE), None)
         return "" if kind is None else f"out of order: {_SUMMARIES[kind]}"
 
     @property
-    def lacks_only_disk_space(self) -> bool:
+    def is_only_low_on_disk(self) -> bool:
         """Whether disk pressure is the only problem. With no free space at all, the disk check fails too."""
         return {kind for kind, _ in self._problems} - {"disk"} == {DISK_PRESSURE}
 
@@ -104,7 +104,7 @@ class WorkerHealth:
         """Trigger a supervisor check now. Before the next regular one, this worker could accept and fail many tasks."""
         if not any(kind == DISK_PRESSURE for kind, _ in self._problems):
             self._is_pressure_suspected = True
-            self._check_wanted.set()
+            self._check_requested.set()
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
         """Return the finished attempts that can be reported now, and hold the rest until the next check.
@@ -112,60 +112,62 @@ class WorkerHealth:
         An attempt is held if the machine could not start it and no problem is known yet. It keeps its slot meanwhile,
         so that this worker does not receive and reject tasks in a tight loop.
         """
-        others = []
+        reportable = []
         for attempt in ended:
-            error_type = _why_not_started(attempt)
+            error_type = _start_error_type(attempt)
             if error_type not in (MACHINE_ERROR, NOT_MOUNTED):
-                others.append(attempt)
+                reportable.append(attempt)
             # An unmounted directory affects only this task, so its slot is freed. The leader delays the next attempt.
             elif error_type == NOT_MOUNTED or self._problems or self._is_stopping:
-                others.append(_returned(attempt))
+                reportable.append(_as_requeued(attempt))
             else:
-                self._held_ends.append(attempt)
-                self._check_wanted.set()
-        return others
+                self._held_attempts.append(attempt)
+                self._check_requested.set()
+        return reportable
 
     def stop_holding(self) -> None:
         """Requeue attempts immediately from now on, because the worker is stopping."""
         self._is_stopping = True
-        self._return_held()
+        self._requeue_held()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
         """Run health checks until canceled. `on_change` is called whenever `unavailable_reason` changes."""
         with contextlib.closing(_CheckThread()) as thread:
-            own = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
-            supervisors = _RepeatedCheck(self._supervisor.check_machine)
+            worker_check = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
+            supervisor_check = _RepeatedCheck(self._supervisor.check_machine)
             while True:
-                self._check_wanted.clear()
+                self._check_requested.clear()
                 margin = RECOVERY_MARGIN if self._problems else 1
-                checks = [own.run(margin)]
-                has_cause = self._held_ends or self._problems or self._is_pressure_suspected
+                checks = [worker_check.run(margin)]
+                has_cause = self._held_attempts or self._problems or self._is_pressure_suspected
                 self._is_pressure_suspected = False
-                if has_cause or supervisors.age_s > SUPERVISOR_CHECK_S:
-                    checks.append(supervisors.run(margin))
-                await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
-                before = self.why_closed
-                self._update(self._collect(own, supervisors, margin))
-                if self.why_closed != before:
+                if has_cause or supervisor_check.age_s > SUPERVISOR_CHECK_S:
+                    checks.append(supervisor_check.run(margin))
+                await asyncio.wait(checks, timeout=CHECK_WAIT_S)
+                previous_reason = self.unavailable_reason
+                self._update(self._collect_problems(worker_check, supervisor_check, margin))
+                if self.unavailable_reason != previous_reason:
                     on_change()  # Update the offer first, or the leader would send the attempts here again.
-                if self._held_ends and not self._problems:
+                if self._held_attempts and not self._problems:
                     await asyncio.sleep(RETRY_S)
-                self._return_held()
+                self._requeue_held()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._check_wanted.wait(), CHECK_S)
+                    await asyncio.wait_for(self._check_requested.wait(), CHECK_S)
 
-    def _collect(self, own: _RepeatedCheck, supervisors: _RepeatedCheck, margin: int) -> list[Problem]:
+    def _collect_problems(
+        self, worker_check: _RepeatedCheck, supervisor_check: _RepeatedCheck, margin: int
+    ) -> list[Problem]:
         """Combine the latest results of the worker and supervisor checks with those of the non-blocking checks."""
-        found = list(own.problems)
-        if own.is_running and own.age_s > DISK_HANGS_S:
-            found.append(_hanging_disk(self._directories[0]))
+        found = list(worker_check.problems)
+        if worker_check.is_running and worker_check.age_s > DISK_HANGS_S:
+            found.append(_hung_disk_problem(self._directories[0]))
         if problem := check_descriptors(_WORKER, margin):
             found.append(problem)
         if problem := self._supervisor.problem():
             found.append(problem)
         # A supervisor started by the worker shares its disk and limits, so report each cause only once.
         known = set() if self._supervisor.is_service else {problem.kind for problem in found}
-        return found + [problem for problem in supervisors.problems if problem.kind not in known]
+        return found + [problem for problem in supervisor_check.problems if problem.kind not in known]
 
     def _update(self, found: list[Problem]) -> None:
         """Record and log the problems that make this worker unavailable, and drop those not seen for RECOVERY_S."""
@@ -184,9 +186,9 @@ class WorkerHealth:
                 log("info", "a problem on this worker is resolved", problem=self._problems.pop(key).text)
                 del self._seen_at[key]
 
-    def _return_held(self) -> None:
-        ended = [_returned(attempt) for attempt in self._held_ends]
-        self._held_ends = []
+    def _requeue_held(self) -> None:
+        ended = [_as_requeued(attempt) for attempt in self._held_attempts]
+        self._held_attempts = []
         if ended:
             self._on_ended(ended)
 
@@ -265,17 +267,17 @@ def _check_disks(directories: list[str], margin: int) -> Problem | None:
     return None
 
 
-def _hanging_disk(directory: str) -> Problem:
+def _hung_disk_problem(directory: str) -> Problem:
     advice = f"check the disk or its server: findmnt -T {shlex.quote(directory)}; sudo dmesg | tail"
     return Problem("disk", f"the disk of {directory} is not responding", advice, directory)
 
 
-def _why_not_started(attempt: AttemptEnded) -> str:
+def _start_error_type(attempt: AttemptEnded) -> str:
     """Return the type of the error that prevented the attempt from starting, or "" if it started."""
     error = decode_report(attempt.report).error if attempt.outcome == Outcome.SPAWN_FAILED else None
     return "" if error is None else error.type
 
 
-def _returned(attempt: AttemptEnded) -> AttemptEnded:
+def _as_requeued(attempt: AttemptEnded) -> AttemptEnded:
     """Change the attempt's outcome to RETURNED, so that the leader requeues the task."""
     return replace(attempt, outcome=int(Outcome.RETURNED), started_utc=0.0)

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import (
     INPUTS_MISSING,
     NO_INPUTS,
@@ -34,8 +34,8 @@ from taskd.core.tasks.spec import (
     error_info,
 )
 from taskd.daemon.archive_access import ArchiveAccess
-from taskd.daemon.relay.calls import Answer
-from taskd.daemon.relay.outputs import error_of
+from taskd.daemon.relay.calls import RequestHandler
+from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import ResumePlanner
 from taskd.daemon.worker.task_archives import TaskArchives
@@ -44,7 +44,7 @@ from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
 from taskd.util.formats.sizes import format_size
 from taskd.util.ipc.frames import close_all
-from taskd.worker.runner.base import EndBuffer, OnProgress, ended, not_started
+from taskd.worker.runner.base import OnProgress, OutcomeBuffer, attempt_ended, spawn_failed
 from taskd.worker.runner.secrets import SecretRefused, Secrets
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.state.idle_time import NO_PROCESS
@@ -52,10 +52,10 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
-REPORT_EVERY_S = 1.0  # An attempt whose files arrive sooner reports no phase.
+REPORT_INTERVAL_S = 1.0  # An attempt whose files arrive sooner reports no phase.
 
 
-class Inputs:
+class InputFetcher:
     """Holds attempts until their inputs are fetched. See `TaskRunner` in worker/runner/base.py."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Inputs:
         on_progress: OnProgress,
         files: ArchiveAccess,
         secrets: Secrets,
-        start_now: Callable[[Begin, list[int]], None],
+        start_now: Callable[[LaunchRequest, list[int]], None],
         unpacked_data: UnpackedData,
         supervisor: SupervisorClient,
     ) -> None:
@@ -75,18 +75,18 @@ class Inputs:
         self._start_now = start_now
         self._secrets = secrets
         self._supervisor = supervisor
-        self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._api: asyncio.Future[RequestHandler] = asyncio.get_running_loop().create_future()
         # A file is removed when the last reference to its download is dropped. `downloads_in_use` holds the attempts'
         # references, and `_newest_download` keeps the last file for an array's next task.
         self.downloads_in_use: dict[AttemptKey, asyncio.Task[str]] = {}
         self._newest_download: asyncio.Task[str] | None = None
-        self._files = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
+        self._downloads = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...], bool], asyncio.Task[str]]()
         self._waiting: dict[AttemptKey, asyncio.Task[None]] = {}
         self._directory = directory
         self._archives = files
         self.task_archives = TaskArchives(files, unpacked_data)
         self._on_progress = on_progress
-        self._ends = EndBuffer(on_progress)
+        self._end_buffer = OutcomeBuffer(on_progress)
 
     async def open(self) -> None:
         """Create the directory and remove a previous daemon's files, which its commands have copied. Raises OSError."""
@@ -94,52 +94,54 @@ class Inputs:
         for name in os.listdir(self._directory):
             _unlink(f"{self._directory}/{name}")
 
-    def connect(self, api: Answer) -> None:
+    def connect(self, api: RequestHandler) -> None:
         """Set the API from which dependency results are fetched. Attempts that need results wait for this call."""
         self._api.set_result(api)
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         """Start these attempts as soon as their files are complete."""
-        for begin in begins:
+        for request in requests:
             # Attempts with the same arguments for `_fetch` share one download of the results.
-            request = begin.spec.owner, begin.spec.after, begin.spec.type == NOTIFY
-            download = self._files.get(request)
-            if begin.spec.after and _must_fetch(download):
+            download_key = request.spec.owner, request.spec.after, request.spec.type == NOTIFY
+            download = self._downloads.get(download_key)
+            if request.spec.after and _must_fetch(download):
                 path = f"{self._directory}/{token_hex(16)}"
-                download = self._files[request] = asyncio.create_task(self._fetch(path, *request), name=path)
+                download = self._downloads[download_key] = asyncio.create_task(
+                    self._fetch_results(path, *download_key), name=path
+                )
                 weakref.finalize(download, _unlink, path)
             if download is not None:
-                self._newest_download = self.downloads_in_use[begin.key] = download
-            self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, download))
+                self._newest_download = self.downloads_in_use[request.key] = download
+            self._waiting[request.key] = asyncio.create_task(self._start_when_ready(request, download))
 
     def terminate(self, key: AttemptKey) -> None:
         """Requeue an attempt that is waiting for its files. Other attempts are ignored."""
         if (waiting := self._waiting.pop(key, None)) is not None:
             waiting.cancel()
-            self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
+            self._end_buffer.add(attempt_ended(key, Outcome.PREEMPTED, Report()))
 
     kill = terminate
 
-    def give_back(self) -> None:
+    def requeue_waiting(self) -> None:
         """Requeue all attempts that are waiting for their files."""
         for key in tuple(self._waiting):
             self.terminate(key)
 
     async def close(self) -> None:
         """Requeue the attempts that have not started, and cancel all downloads."""
-        self.give_back()
-        self._ends.close()
-        for file in (files := tuple(self._files.values())):
-            file.cancel()
-        await asyncio.gather(*files, return_exceptions=True)
+        self.requeue_waiting()
+        self._end_buffer.close()
+        for download in (downloads := tuple(self._downloads.values())):
+            download.cancel()
+        await asyncio.gather(*downloads, return_exceptions=True)
 
-    async def _start_when_ready(self, begin: Begin, download: asyncio.Task[str] | None) -> None:
+    async def _start_when_ready(self, request: LaunchRequest, download: asyncio.Task[str] | None) -> None:
         """Fetch the attempt's inputs, archives, snapshot and secrets, then start it or report why it cannot start.
 
         `download` is the shared download of its dependencies' results, if it has any.
         """
-        key = begin.key
-        spec = begin.spec
+        key = request.key
+        spec = request.spec
         progress = _FetchProgress(key, self._on_progress)
         descriptors: list[int] = []
         try:
@@ -149,9 +151,9 @@ class Inputs:
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(download)})
             if spec.files is not None:
                 progress.subject = "its files"
-                descriptors += await self.task_archives.open(spec.files.needed, key, spec, progress.add)
+                descriptors += await self.task_archives.open(spec.files.required_archives, key, spec, progress.add)
                 after_shared_archives = descriptors[len(spec.files.send) :]
-                for descriptor, (_, offset) in zip(after_shared_archives, spec.files.own, strict=False):
+                for descriptor, (_, offset) in zip(after_shared_archives, spec.files.per_task, strict=False):
                     # This task's own archive starts at `offset`. If the file is too short, the shim rejects it.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
@@ -160,35 +162,37 @@ class Inputs:
                 if spec.files.resume:
                     progress.subject = "the files of its earlier attempts"
                     planner = ResumePlanner(self._archives, self._supervisor, progress.add)
-                    plan, copy_descriptors = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
-                    descriptors += copy_descriptors
-                    self.task_archives.on_copy_opened(key, plan.packs)
+                    plan, snapshot_descriptors = await planner.plan(key.task_id, spec, await asyncio.shield(self._api))
+                    descriptors += snapshot_descriptors
+                    self.task_archives.on_snapshot_opened(key, plan.packs)
                     spec = replace(spec, files=replace(spec.files, plan=plan))
             if download is not None:
                 descriptors.append(os.open(spec.env[INPUTS_VARIABLE], os.O_RDONLY | os.O_CLOEXEC))
             progress.subject = "its secrets"
-            spec = await self._secrets.into(spec)
+            spec = await self._secrets.resolve(spec)
         except SecretRefused as error:
-            self._ends.add(not_started(key, error_info(SECRET_REFUSED, str(error))))
+            self._end_buffer.add(spawn_failed(key, error_info(SECRET_REFUSED, str(error))))
         except OSError as error:
-            self._ends.lacks_files(key, error)
+            self._end_buffer.add_file_error(key, error)
         except TaskdError as error:
-            kind = _error_type(error)
-            self._ends.add(not_started(key, error_info(kind, f"{progress.subject} are not available: {error.message}")))
+            error_type = _error_type(error)
+            self._end_buffer.add(
+                spawn_failed(key, error_info(error_type, f"{progress.subject} are not available: {error.message}"))
+            )
         else:
-            progress.report_end()
-            self._start_now(Begin(key, spec), descriptors)
+            progress.report_done()
+            self._start_now(LaunchRequest(key, spec), descriptors)
         finally:
             progress.close()
             close_all(descriptors)
         del self._waiting[key]
 
-    async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...], with_arrays: bool) -> str:
+    async def _fetch_results(self, path: str, owner: str, after: tuple[Condition, ...], with_arrays: bool) -> str:
         """Write the dependencies' results to `path` and return it. Raises TaskdError, OSError.
 
         With `with_arrays`, each array's own result precedes those of its tasks.
         """
-        ask = await self._api
+        api = await self._api
         caller = Caller(owner, is_admin=False, may_change=False)
         try:
             with open(path, "xb") as file:  # noqa: ASYNC230 # creating a file is fast
@@ -198,7 +202,7 @@ class Inputs:
                     query["without_metrics"] = "true"  # They decide nothing.
                     # A retry created after the condition was met must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
-                    await _write_body(await ask(ApiRequest("GET", target, query, caller)), file)
+                    await _write_body(await api(ApiRequest("GET", target, query, caller)), file)
             os.chmod(path, 0o444)  # A handler reopens its descriptor through /proc.
         except BaseException:
             _unlink(path)
@@ -223,12 +227,12 @@ class _FetchProgress:
         self._on_progress = on_progress
         self._size_bytes = 0
         self._has_reported = False
-        self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self._report)
+        self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._report)
 
     def add(self, size_bytes: int) -> None:
         self._size_bytes += size_bytes
 
-    def report_end(self) -> None:
+    def report_done(self) -> None:
         """Report that the files are complete, if anything was reported before."""
         if self._has_reported:
             self._on_progress([AttemptStarted(self._key, started_utc=0.0, progress=NO_PROCESS)], [])
@@ -238,7 +242,7 @@ class _FetchProgress:
 
     def _report(self) -> None:
         """Report the bytes that have arrived so far, and schedule the next report."""
-        self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self._report)
+        self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._report)
         self._has_reported = True
         size_bytes = self._size_bytes
         with contextlib.suppress(OSError):
@@ -264,7 +268,7 @@ def _unlink(path: str) -> None:
 async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
     """Write a response body to a file, up to BYTES_MAX in total. Raises the error of an error response."""
     if response.status != 200:
-        error = error_of(response)
+        error = error_from_response(response)
         # Other statuses are permanent: a retry would fail too.
         raise error if response.status in (429, 503) else NotFound(error.message)
     part: bytes | None = response.body

@@ -24,7 +24,7 @@ from taskd.errors import ConfigError, Conflict, Forbidden, NotFound, Unavailable
 from taskd.schema.services import DeregisteredService, RegisteredService
 from taskd.util.formats.limits import SERVICE_TYPES_MAX, SERVICES_MAX
 from taskd.util.formats.problem import Problem
-from taskd.util.formats.urls import public_url, without_userinfo
+from taskd.util.formats.urls import redact_http_url, without_userinfo
 from taskd.util.system.private_files import FILE_CHARS_MAX, read_private, save_private
 
 WITHDRAWN_MAX = 1000  # Removed or replaced instances whose deregistration can still be repeated.
@@ -102,7 +102,7 @@ class Registrations:
         return RegisteredService(
             name=name,
             node=self._node_name,
-            url=instance.shown_url,
+            url=instance.display_url,
             types=list(declaration.types),
             max_concurrent=declaration.max_concurrent or None,
             timeout=instance.timeout_s,
@@ -127,7 +127,7 @@ class Registrations:
             Unavailable: The change cannot be stored. Nothing has changed.
         """
         is_removed = await asyncio.shield(self._remove(name, url, owner))
-        draining = [it for it in self._services.draining if it.name == name and _matches(it.declaration.url, url)]
+        draining = [it for it in self._services.draining if it.name == name and _url_matches(it.declaration.url, url)]
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 for instance in draining:
@@ -145,14 +145,16 @@ class Registrations:
         async with self._lock:
             self._check_owner(name, registration.owner)
             others = {
-                other: it.declaration for other, it in self._without(name).items() if other not in self._suspended
+                other: it.declaration
+                for other, it in self._registrations_without(name).items()
+                if other not in self._suspended
             }
             self._check_usable(name, registration, self._type_holders(others))
             old = self._registered.get(name)
             # An administrator who repeats a registration does not take over its ownership.
             if old is None or old.declaration != registration.declaration or name in self._suspended:
                 # Store it first, so that it keeps its types if an older, suspended registration becomes valid again.
-                await self._store({name: registration} | self._without(name))
+                await self._store({name: registration} | self._registrations_without(name))
             if name in self._suspended:  # The settings or the handlers have changed meanwhile.
                 raise Conflict(f"the registration is stored, but suspended: {self._suspended[name]}")
             return self._services.instances[name]
@@ -163,17 +165,17 @@ class Registrations:
             registration = self._registered.get(name)
             if registration is None and name in self._configured:
                 raise Conflict(f"the service {name!r} is in [worker.services]", advice="remove it there, and reload")
-            if registration is not None and _matches(registration.declaration.url, url):
-                await self._store(self._without(name))
+            if registration is not None and _url_matches(registration.declaration.url, url):
+                await self._store(self._registrations_without(name))
                 return True
-            if any(old_name == name and _matches(old_url, url) for old_name, old_url in self._withdrawn):
+            if any(old_name == name and _url_matches(old_url, url) for old_name, old_url in self._withdrawn):
                 return False
             if registration is None:
                 raise NotFound(f"no service {name!r} is registered on {self._node_name}", field="name")
-            registered_url = public_url(registration.declaration.url)
+            registered_url = redact_http_url(registration.declaration.url)
             raise NotFound(f"the service {name!r} is registered with another URL: {registered_url}", field="url")
 
-    def _without(self, name: str) -> dict[str, _Registration]:
+    def _registrations_without(self, name: str) -> dict[str, _Registration]:
         return {other: registration for other, registration in self._registered.items() if other != name}
 
     def _check_owner(self, name: str, owner: str) -> None:
@@ -214,7 +216,7 @@ class Registrations:
             else:
                 active[name] = registration.declaration
                 type_holders |= dict.fromkeys(registration.declaration.types, f"the registered service {name!r}")
-        self._services.change(active)
+        self._services.set_declarations(active)
 
     def _warnings(self, instance: ServiceInstance) -> list[str]:
         warnings = []
@@ -259,5 +261,5 @@ class Registrations:
         self._apply()
 
 
-def _matches(url: str, wanted: str) -> bool:
-    return not wanted or without_userinfo(url) == without_userinfo(wanted)
+def _url_matches(url: str, url_filter: str) -> bool:
+    return not url_filter or without_userinfo(url) == without_userinfo(url_filter)

@@ -13,22 +13,22 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from taskd.api.restrictions import RestrictedUsers
-from taskd.client.handler.declaration import LoadProblem
+from taskd.client.handler.declaration import LoadFailure
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, PYTHON_LABEL
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
+from taskd.core.tasks.privilege_guards import SUBMITTERS_LABEL, privilege_guard_labels
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.availability import Availability
-from taskd.daemon.worker.capacity import offer
+from taskd.daemon.worker.capacity import build_offer
 from taskd.daemon.worker.devices import Devices
-from taskd.daemon.worker.directories import DirectoryAnswers
+from taskd.daemon.worker.directories import DirectoryQueryHandler
 from taskd.daemon.worker.evictor import Evictor
 from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.daemon.worker.health import WorkerHealth
-from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.inputs import InputFetcher
 from taskd.daemon.worker.registrations import Registrations
 from taskd.daemon.worker.services import Services
 from taskd.daemon.worker.software import Software
@@ -36,11 +36,11 @@ from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptStarted, Offer
+from taskd.protocol.messages import EMPTY_OFFER, AttemptEnded, AttemptStarted, Offer
 from taskd.util.formats.limits import HANDLER_ENTRY_POINTS
 from taskd.util.formats.problem import Problem
 from taskd.util.system import paths, user_pool
-from taskd.util.system.socket_group import USUAL_TASK_USER
+from taskd.util.system.socket_group import DEFAULT_TASK_USER
 from taskd.util.system.user_directory import UserDirectory
 from taskd.version import VERSION
 from taskd.worker.journal.journal import Journal
@@ -55,9 +55,9 @@ from taskd.worker.runner.python import PythonRunner
 from taskd.worker.runner.runner import Runner
 from taskd.worker.runner.secrets import Secrets
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.cgroups import delegated
+from taskd.worker.supervisor.cgroups import set_up_delegated_tree
 from taskd.worker.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.worker.supervisor.messages import Configure, Connect, RoomWanted
+from taskd.worker.supervisor.messages import Configure, Connect, FreeSpaceRequest
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 
@@ -91,9 +91,11 @@ class WorkerRunners:
         is_for_submitters = settings.task_user == SUBMITTER
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         registrations_path = directory / "services.json"
-        self.supervisor = _supervisor_client(context, settings, files.access.store.bytes_max, scheduler_directory)
+        self.supervisor = _create_supervisor_client(
+            context, settings, files.access.store.bytes_max, scheduler_directory
+        )
         socket_and_secret = (files.process.socket, files.process.secret)
-        self.directories = DirectoryAnswers(context, self.supervisor, socket_and_secret)
+        self.directories = DirectoryQueryHandler(context, self.supervisor, socket_and_secret)
         self._devices = Devices(settings)
         self.software = Software(settings, name)
         self.gpus = GpuMonitor(
@@ -103,15 +105,15 @@ class WorkerRunners:
             on_change=self._on_gpus_checked,
             restart_handlers=self.reload_handlers,
         )
-        self._offered_gpus = NOTHING_OFFERED  # the GPU part of the last offer
+        self._offered_gpus = EMPTY_OFFER  # the GPU part of the last offer
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
         self.usage = UsageMeter(tasks_directory, self.gpus.usage)
         self._accepts_all_users = settings.task_user != "" or self.supervisor.is_service
         self.output = Output(directory)
-        slots = offer(settings, ()).slots
+        slots = build_offer(settings, ()).slots
         self.pool = HandlerPool(
             context,
-            self._progressed,
+            self._on_progress,
             self.supervisor,
             processes=settings.handler_processes or slots,
             modules=settings.handlers,
@@ -120,14 +122,14 @@ class WorkerRunners:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self.python = PythonRunner(context, self._progressed, self.supervisor, socket_and_secret, slots, path)
+        self.python = PythonRunner(context, self._on_progress, self.supervisor, socket_and_secret, slots, path)
         self.python.path_disk.on_recovered = self.report_offer
         self._secrets = Secrets(Path(settings.secrets_dir or paths.secrets_directory()))
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.unpacked_data = UnpackedData(files, self.supervisor)
-        self.inputs = Inputs(
+        self.inputs = InputFetcher(
             directory / f"inputs-{context.worker}",
-            self._progressed,
+            self._on_progress,
             files.access,
             self._secrets,
             self._start_with_inputs,
@@ -137,26 +139,28 @@ class WorkerRunners:
         self.evictor = Evictor(
             files, self.inputs.task_archives, self.output.archive, self.supervisor, settings.output_bytes_max
         )
-        files.access.wait_for_room = self.evictor.make_room_for_download
-        self.supervisor.on_room_wanted = self._on_room_wanted
-        calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
+        files.access.wait_for_space = self.evictor.reclaim_for_download
+        self.supervisor.on_space_request = self._on_space_requested
+        calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.runs_tasks_as_other_user else DirectCalls()
         self.services = Services(calls, self.report_offer)
         self.registrations = Registrations(registrations_path, self.services, name)
         self.registrations.configure(settings.services, restricted_users, slots)
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(context, self._progressed, self.output, self.supervisor, socket_and_secret),
-            HttpRunner(self._progressed, self.services),
+            CommandRunner(context, self._on_progress, self.output, self.supervisor, socket_and_secret),
+            HttpRunner(self._on_progress, self.services),
             self.python,
             self.pool,
             self.inputs,
-            on_progress=self._progressed,
+            on_progress=self._on_progress,
             steps=(self.services.apply_to, with_thread_counts, self.software.apply_to, self._devices.assign_to),
-            download_ahead=self.inputs.task_archives.download_ahead,
+            prefetch=self.inputs.task_archives.prefetch,
         )
-        written = (context.directory, context.directory / "running", directory)
-        self.health = WorkerHealth(written, self.supervisor, lambda ended: self._release_and_report([], ended))
+        writable_directories = (context.directory, context.directory / "running", directory)
+        self.health = WorkerHealth(
+            writable_directories, self.supervisor, lambda ended: self._release_and_report([], ended)
+        )
 
     def connect(self, post_event: Callable[[ev.Event], None]) -> None:
         """Start reporting to the node, beginning with the state that the previous daemon left.
@@ -164,7 +168,7 @@ class WorkerRunners:
         This is a separate step because the node is constructed from `offer`, which needs open runners.
         """
         self._post_event = post_event
-        self.output.archive.on_kept = self.evictor.on_output_kept
+        self.output.archive.on_added = self.evictor.on_output_kept
         post_event(self._load_journal())
         self._report_gpu_names()
 
@@ -178,14 +182,14 @@ class WorkerRunners:
         self.registrations.set_handler_types(handler.type for handler in self.pool.handlers)
         self.report_offer()
 
-    def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
+    def _start_with_inputs(self, request: LaunchRequest, archives: list[int]) -> None:
         """Start an attempt whose files have arrived, unless its GPUs have become unavailable meanwhile."""
-        if obstacle := self._devices.gpu_obstacle(begin):  # The download may have taken hours.
-            self.runner.refuse(begin.key, obstacle)
+        if failure := self._devices.gpu_start_failure(request):  # The download may have taken hours.
+            self.runner.reject(request.key, failure)
         else:
-            self.runner.start_with_inputs(begin, archives)
+            self.runner.start_with_inputs(request, archives)
 
-    def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+    def _on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         """Report the attempts that started or finished, except for failures that the health check holds back."""
         self.inputs.task_archives.on_ended(ended)
         self._release_and_report(started, self.health.hold_back(ended))
@@ -205,8 +209,8 @@ class WorkerRunners:
                 self._report_offer_if_gpus_changed()  # before the node starts other attempts in the freed slots
         self._post_event(ev.Progressed(started, ended))
 
-    def _on_room_wanted(self, request: RoomWanted) -> None:
-        self.evictor.on_room_wanted(request)
+    def _on_space_requested(self, request: FreeSpaceRequest) -> None:
+        self.evictor.on_space_requested(request)
         if request.is_low:
             self.health.suspect_disk_pressure()
 
@@ -223,11 +227,11 @@ class WorkerRunners:
 
         Redundant offers are avoided, because each one requeues the attempts that are waiting here.
         """
-        if self._with_gpus(NOTHING_OFFERED) != self._offered_gpus:
+        if self._with_gpus(EMPTY_OFFER) != self._offered_gpus:
             self.report_offer()
 
     def _with_gpus(self, offer: Offer) -> Offer:
-        return self._devices.applied(replace(offer, labels=self.gpus.inventory.labels() | offer.labels))
+        return self._devices.apply_to(replace(offer, labels=self.gpus.inventory.labels() | offer.labels))
 
     def _load_journal(self) -> ev.JournalLoaded:
         """Load the previous daemon's journal, and adopt the attempts that are still running."""
@@ -238,15 +242,15 @@ class WorkerRunners:
             self._devices.hold(attempt.key, attempt.spec)
         return replace(self.journal.load(), held=held)
 
-    def change(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
+    def apply_settings(self, settings: WorkerSection, restricted_users: RestrictedUsers) -> None:
         """Apply reloaded settings."""
         self._current_settings = settings
-        self._devices.change(settings)
-        self.gpus.change(settings.gpus)
+        self._devices.apply_settings(settings)
+        self.gpus.apply_setting(settings.gpus)
         self._report_gpu_names()
-        self.software.change(settings)
-        self.registrations.configure(settings.services, restricted_users, offer(settings, ()).slots)
-        self.services.forget_failures()
+        self.software.apply_settings(settings)
+        self.registrations.configure(settings.services, restricted_users, build_offer(settings, ()).slots)
+        self.services.reset_failures()
 
     async def check_settings(self) -> None:
         """Check which of the configured software and services can be offered. Returns within a second."""
@@ -254,8 +258,8 @@ class WorkerRunners:
 
     def stop_starting(self) -> None:
         """Requeue the attempts that are waiting for their files or a handler process. Running attempts continue."""
-        self.inputs.give_back()
-        self.pool.stop_starting()
+        self.inputs.requeue_waiting()
+        self.pool.stop_launching()
         self.health.stop_holding()
 
     async def watch_health(self) -> None:
@@ -263,43 +267,43 @@ class WorkerRunners:
 
         def on_change() -> None:
             """Send the new offer, then requeue unstarted attempts if unavailable, or else retry the handlers."""
-            reason = self.availability.out_of_order = self.health.why_closed
-            self.availability.lacks_only_disk_space = self.health.lacks_only_disk_space
+            reason = self.availability.unhealthy_reason = self.health.unavailable_reason
+            self.availability.is_only_low_on_disk = self.health.is_only_low_on_disk
             self.report_offer()
-            if self.health.lacks_only_disk_space:
+            if self.health.is_only_low_on_disk:
                 # A task's inputs may have caused the pressure. Requeuing it would evict them and clear the pressure,
                 # and the cycle would repeat.
                 return
             if reason:
-                self.inputs.give_back()
-                self.pool.give_back()
+                self.inputs.requeue_waiting()
+                self.pool.requeue_waiting()
                 self.supervisor.withdraw_starts(f"the worker is {reason}")
             else:
-                self.pool.try_again()
+                self.pool.retry_now()
 
         await self.health.watch(on_change)
 
     def offer(self) -> Offer:
         """Build the current offer from the settings, handlers, services, software and GPUs."""
         handlers = tuple(handler for handler in self.pool.handlers if handler.type not in self.services)
-        found = offer(self._current_settings, handlers)
-        found = replace(found, services=self.services.offered, task_user=self.supervisor.user)
-        found = self.availability.apply_to(found, self._current_settings.hours)
+        result = build_offer(self._current_settings, handlers)
+        result = replace(result, services=self.services.offered, task_user=self.supervisor.user)
+        result = self.availability.apply_to(result, self._current_settings.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
-        found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
-        found = self._with_gpus(found)
-        self._offered_gpus = self._with_gpus(NOTHING_OFFERED)
+        result = replace(result, labels={"node": self._name} | result.labels | pythons | self.software.labels)
+        result = self._with_gpus(result)
+        self._offered_gpus = self._with_gpus(EMPTY_OFFER)
         if self.files.process.leader_probe.is_reachable:
-            found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
+            result = replace(result, labels={**result.labels, FILES_LABEL: "yes"})
         if not self._current_settings.allow_exec:
-            found = replace(found, labels={**found.labels, EXEC_LABEL: EXEC_OFF})
+            result = replace(result, labels={**result.labels, EXEC_LABEL: EXEC_OFF})
         if self._settings.task_user == SUBMITTER:
-            found = replace(found, labels={**found.labels, SUBMITTERS_LABEL: "yes"})
+            result = replace(result, labels={**result.labels, SUBMITTERS_LABEL: "yes"})
         if self._accepts_all_users:
-            return found
+            return result
         # Tasks run as the daemon's own user here. These labels exclude tasks that could abuse its key or privileges.
-        own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
-        return replace(found, labels=found.labels | own)
+        guard_labels = privilege_guard_labels(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
+        return replace(result, labels=result.labels | guard_labels)
 
     def problems(self) -> list[Problem]:
         """Return the problems that prevent this worker from running some or all tasks."""
@@ -323,9 +327,9 @@ class WorkerRunners:
             return []
         problems = [_handler_problem(failed, "problem with handlers: ") for failed in self.pool.problems]
         problems += [_type_conflict(handler.type) for handler in self.pool.handlers if handler.type in self.services]
-        kind = "the old handlers still run" if self.pool.handlers else "no handlers run"
+        consequence = "the old handlers still run" if self.pool.handlers else "no handlers run"
         return problems + [
-            _handler_problem(failed, f"{kind}, because their new code cannot be loaded: ")
+            _handler_problem(failed, f"{consequence}, because their new code cannot be loaded: ")
             for failed in self.pool.broken_code
             if failed not in self.pool.problems
         ]
@@ -353,11 +357,11 @@ class WorkerRunners:
                 yield part
 
 
-async def task_user(settings: WorkerSection, users: UserDirectory) -> str:
+async def resolve_task_user(settings: WorkerSection, users: UserDirectory) -> str:
     """Return the user that runs tasks. A root daemon defaults to the user that the packages create, if it exists."""
     if settings.task_user or os.geteuid() != 0:
         return settings.task_user
-    return USUAL_TASK_USER if await users.has_user(USUAL_TASK_USER) else ""
+    return DEFAULT_TASK_USER if await users.has_user(DEFAULT_TASK_USER) else ""
 
 
 @cache
@@ -365,7 +369,7 @@ def _has_installed_handlers() -> bool:
     return bool(importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS))
 
 
-def _handler_problem(failed: LoadProblem, prefix: str) -> Problem:
+def _handler_problem(failed: LoadFailure, prefix: str) -> Problem:
     """Build the problem for a handler module. Its error may contain secrets, so it goes in the private detail."""
     advice = "correct it, then run on that machine: taskd reload"
     return Problem("handlers", prefix + failed.step, advice, subject=failed.step, detail=failed.error)
@@ -376,7 +380,7 @@ def _type_conflict(type: str) -> Problem:
     return Problem("handlers", text, "remove one of them, then run on that machine: taskd reload", subject=type)
 
 
-def _supervisor_client(
+def _create_supervisor_client(
     context: WorkerContext, settings: WorkerSection, files_max: int, scheduler_directory: Path
 ) -> SupervisorClient:
     """Create the supervisor client, including how to start a supervisor if no service does. Raises ConfigError."""
@@ -390,8 +394,10 @@ def _supervisor_client(
         data_bytes_max=files_max,
         scheduler_directory=str(scheduler_directory.absolute()),
     )
-    own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
-    supervisor = SupervisorClient(context.directory, connect, configure, own)
+    supervisor_settings = SupervisorSettings(
+        str(context.directory.absolute()), user, processes_max=settings.task_processes_max
+    )
+    supervisor = SupervisorClient(context.directory, connect, configure, supervisor_settings)
     if supervisor.is_service:
         return supervisor
     if user == SUBMITTER:
@@ -406,8 +412,8 @@ def _supervisor_client(
             "install taskd as a service with the package, or run the worker as root",
             field="worker.task_user",
         )
-    delegated()  # The supervisor starts in the cgroup that we move to, and creates its cgroups next to it.
+    set_up_delegated_tree()  # The supervisor starts in the cgroup that we move to, and creates its cgroups next to it.
     if user:
-        for above in (context.directory, context.directory.parent):
-            above.chmod(above.stat().st_mode | 0o111)  # The task user can traverse the directory but not list it.
+        for ancestor in (context.directory, context.directory.parent):
+            ancestor.chmod(ancestor.stat().st_mode | 0o111)  # The task user can traverse the directory but not list it.
     return supervisor

@@ -19,20 +19,20 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from taskd.config.services import ServiceDeclaration
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, ErrorInfo, HttpCall, TaskSpec, error_info
 from taskd.daemon.logs import log
 from taskd.protocol.messages import AttemptKey, ServiceInfo
 from taskd.util.formats.limits import SERVICES_MAX
 from taskd.util.formats.problem import Problem
-from taskd.util.formats.urls import public_url
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.formats.urls import redact_http_url
+from taskd.util.system.dedicated_thread import run_in_new_thread
 from taskd.worker.runner.http import CallResult, HttpCalls
 
 TICK_S = 0.5
 CHECK_S = 5.0  # Interval between checks of a healthy service. Some servers log each check.
 CONNECT_S_MAX = 10.0
-ANSWER_WAIT_S = 1.0  # How long startup, a reload or a registration waits for a check. A slower check keeps running.
+CHECK_WAIT_S = 1.0  # How long startup, a reload or a registration waits for a check. A slower check keeps running.
 FAILED_CALL_S = 600.0  # An older failure is stale if the service has had no calls since.
 STARTUP_GRACE_S = 10.0  # A service may register this long before it listens, without being reported as a problem.
 SHOWN_URL_CHARS_MAX = 255
@@ -52,7 +52,7 @@ class ServiceInstance:
     def __init__(self, name: str, declaration: ServiceDeclaration) -> None:
         self.name = name
         self.declaration = declaration  # may be replaced by one with the same URL
-        self.shown_url = public_url(declaration.url)[:SHOWN_URL_CHARS_MAX]
+        self.display_url = redact_http_url(declaration.url)[:SHOWN_URL_CHARS_MAX]
         parts = urlsplit(declaration.url)
         self.address: _Address = (parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80))
         self.accepts_connections = False
@@ -76,7 +76,7 @@ class ServiceInstance:
         """The instance as advertised in the worker's offer."""
         declared = self.declaration
         info = ServiceInfo(
-            self.name, declared.types, "up", declared.max_concurrent, self.timeout_s, declared.retries, self.shown_url
+            self.name, declared.types, "up", declared.max_concurrent, self.timeout_s, declared.retries, self.display_url
         )
         if self.drained is not None:
             return replace(info, state="draining")
@@ -96,7 +96,7 @@ class ServiceInstance:
         is_busy = self.open_calls > 0 and self.accepts_connections and not self.call_error
         return self.check is None and not is_busy and monotonic() >= self.check_due_at
 
-    def forget_failures(self) -> None:
+    def reset_failures(self) -> None:
         """Clear the call error and make a connection check due."""
         self.call_error = ""
         self.check_due_at = 0.0
@@ -104,7 +104,7 @@ class ServiceInstance:
     def on_checked(self, error: str) -> None:
         """Record the result of a connection check. After a failure, the next check is due immediately."""
         self.accepts_connections = not error
-        self.connect_error = f"{self.shown_url}: {error}" if error else ""
+        self.connect_error = f"{self.display_url}: {error}" if error else ""
         self.check_due_at = 0.0 if error else monotonic() + CHECK_S
         if error:
             self.call_error = ""  # This explains the failed calls, and checks will detect the recovery.
@@ -117,7 +117,7 @@ class ServiceInstance:
             return  # The call started before the last failure, so its result is stale.
         if result.is_unavailable and result.error is not None:
             self.on_failed(result.error.message, has_timed_out=False)
-        elif result.has_answered:
+        elif result.has_responded:
             self.call_error = ""
 
     def on_failed(self, error: str, *, has_timed_out: bool) -> None:
@@ -147,7 +147,7 @@ class Services:
     def __contains__(self, type: str) -> bool:
         return type in self._by_type
 
-    def change(self, declarations: Mapping[str, ServiceDeclaration]) -> None:
+    def set_declarations(self, declarations: Mapping[str, ServiceDeclaration]) -> None:
         """Replace all services. Open calls continue, and a new URL receives calls after its first check."""
         old = self.instances
         self.instances = {}
@@ -162,28 +162,28 @@ class Services:
                 self.draining.append(instance)
         self._update()
 
-    def forget_failures(self) -> None:
+    def reset_failures(self) -> None:
         """Clear the call errors of all services and make their connection checks due."""
         for instance in self.instances.values():
-            instance.forget_failures()
+            instance.reset_failures()
         self._update()
 
     # -- Checks --------------------------------------------------------------------------------------------------------
 
     async def check(self) -> None:
-        """Start the checks that are due, and wait for all checks for up to ANSWER_WAIT_S."""
+        """Start the checks that are due, and wait for all checks for up to CHECK_WAIT_S."""
         self._start_checks()
         if checks := {it.check for it in self.instances.values() if it.check is not None}:
-            await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
+            await asyncio.wait(checks, timeout=CHECK_WAIT_S)
 
     async def recheck(self, instance: ServiceInstance) -> None:
         """Check a newly registered instance and clear its call error. Waits for up to CHECK_WAIT_S."""
         if not instance.connect_error:  # Repeated registrations must not hide an outage.
             instance.starting_until = monotonic() + STARTUP_GRACE_S
-        instance.forget_failures()
+        instance.reset_failures()
         self._update()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_WAIT_S):
+            async with asyncio.timeout(CHECK_WAIT_S):
                 if instance.check is not None:  # It may have started before the service was listening.
                     await asyncio.wait([instance.check])
                 self._start_checks()
@@ -205,7 +205,7 @@ class Services:
             if instance.needs_check:
                 due.setdefault(instance.address, []).append(instance)
         for address, instances in due.items():
-            check = asyncio.wrap_future(in_own_thread(partial(_connect_error, address)))
+            check = asyncio.wrap_future(run_in_new_thread(partial(_connect_error, address)))
             check.add_done_callback(partial(self._on_checked, instances))
             for instance in instances:
                 instance.check = check
@@ -214,17 +214,17 @@ class Services:
         has_changed = False
         for instance in instances:
             instance.check = None
-            before = instance.accepts_connections, instance.connect_error
+            previous = instance.accepts_connections, instance.connect_error
             with contextlib.suppress(OSError):  # Out of threads, which is the worker's problem and not the service's.
                 instance.on_checked(check.result())
-            has_changed |= before != (instance.accepts_connections, instance.connect_error)
+            has_changed |= previous != (instance.accepts_connections, instance.connect_error)
         if has_changed:
             self._update()
 
     def _update(self) -> None:
         """Recompute `problems` and `offered`. Log changed problems, and call `on_change` for a changed offer."""
         reported = {problem.subject for problem in self.problems}
-        self.problems = [_problem(instance) for instance in self.instances.values() if instance.has_problem]
+        self.problems = [_service_problem(instance) for instance in self.instances.values() if instance.has_problem]
         for problem in self.problems:
             if problem.subject not in reported:
                 log("warning", "a service does not work", service=problem.subject, reason=problem.detail)
@@ -238,19 +238,22 @@ class Services:
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
-    def apply_to(self, begin: Begin) -> Begin | ErrorInfo:
+    def apply_to(self, request: LaunchRequest) -> LaunchRequest | ErrorInfo:
         """Add the URL and timeout of the attempt's service, if it has one, or return why the service cannot run it."""
-        spec = begin.spec
+        spec = request.spec
         instance = self._by_type.get(spec.type)
         if instance is None:
-            return begin
+            return request
         options = {"env": spec.env, "cwd": spec.cwd, "secrets": spec.secrets, "chunk": spec.many}
-        if given := [name for name, value in options.items() if value]:
-            text = f"{spec.type!r} is an HTTP service, which accepts only params: submit the task without `{given[0]}`"
+        if unsupported := [name for name, value in options.items() if value]:
+            text = (
+                f"{spec.type!r} is an HTTP service, which accepts only params: "
+                f"submit the task without `{unsupported[0]}`"
+            )
             return error_info("UnsupportedOption", text)
         timeout_s = spec.call_timeout_s(instance.timeout_s)
         call = HttpCall(instance.declaration.url)
-        return Begin(begin.key, replace(spec, http=call, timeout_s=timeout_s, disables_timeout=not timeout_s))
+        return LaunchRequest(request.key, replace(spec, http=call, timeout_s=timeout_s, disables_timeout=not timeout_s))
 
     async def open(self) -> None:
         """See HttpCalls."""
@@ -274,11 +277,13 @@ class Services:
             result = await self._calls.call(key, spec)
         except asyncio.CancelledError:
             if 0 < spec.timeout_s <= monotonic() - started_at:
-                instance.on_failed(f"{instance.shown_url}: no response within {spec.timeout_s:g} s", has_timed_out=True)
+                instance.on_failed(
+                    f"{instance.display_url}: no response within {spec.timeout_s:g} s", has_timed_out=True
+                )
                 self._update()
             raise
         finally:
-            self._close_call(instance)
+            self._finish_call(instance)
         instance.on_called(result, started_at)
         if result.is_unavailable:
             self._start_checks()
@@ -286,7 +291,7 @@ class Services:
             self._update()
         return result
 
-    def _close_call(self, instance: ServiceInstance) -> None:
+    def _finish_call(self, instance: ServiceInstance) -> None:
         instance.open_calls -= 1
         if instance.drained is not None and not instance.open_calls:
             instance.drained.set()
@@ -308,7 +313,7 @@ def _connect_error(address: _Address) -> str:
     return ""
 
 
-def _problem(instance: ServiceInstance) -> Problem:
+def _service_problem(instance: ServiceInstance) -> Problem:
     """Build the problem for a failing service. Its error may contain secrets, so it goes in the private detail."""
     name = instance.name
     if instance.connect_error:

@@ -21,22 +21,22 @@ from taskd.util.ipc.frames import close_all
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
 VERIFY_S = 60.0  # A large archive of a function task is verified at most this often.
-QUICK_BYTES_MAX = 1 << 20  # Verifying this much takes a few milliseconds, so it is done for every attempt.
+ALWAYS_VERIFY_BYTES_MAX = 1 << 20  # Verifying this much takes a few milliseconds, so it is done for every attempt.
 SUSPECTED_MAX = 10_000
-AHEAD_MAX = 1000  # Further archives are downloaded when their task arrives.
-AHEAD_S = 3600.0  # A prefetched archive counts as in use for this long, or until its task arrives.
-DOWNLOADS_AT_ONCE = 2  # Per attempt. One archive downloads while the other is synced to disk.
+PREFETCH_MAX = 1000  # Further archives are downloaded when their task arrives.
+PREFETCH_HOLD_S = 3600.0  # A prefetched archive counts as in use for this long, or until its task arrives.
+DOWNLOAD_CONCURRENCY = 2  # Per attempt. One archive downloads while the other is synced to disk.
 
 
 class TaskArchives:
     """The archives of one worker's attempts."""
 
     def __init__(self, files: ArchiveAccess, unpacked_data: UnpackedData) -> None:
-        self._files = files
+        self._access = files
         self._unpacked_data = unpacked_data
         self._opened: dict[AttemptKey, list[str]] = {}  # for unfinished attempts
-        self._to_download_ahead = asyncio.Queue[str](AHEAD_MAX)
-        self._downloaded_ahead_at: dict[str, float] = {}  # monotonic
+        self._prefetch_queue = asyncio.Queue[str](PREFETCH_MAX)
+        self._prefetched_at: dict[str, float] = {}  # monotonic
         self._maybe_damaged: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large archives of function tasks; monotonic
 
@@ -48,69 +48,69 @@ class TaskArchives:
         """
         self._opened[key] = list(names)
         for name in names:
-            self._downloaded_ahead_at.pop(name, None)
-        unpacked = await self._unpacked_data.without_archive(spec)
+            self._prefetched_at.pop(name, None)
+        unpacked = await self._unpacked_data.unpacked_only_parts(spec)
         opened: dict[int, int] = {}
-        waiting = enumerate(names)
+        pending = enumerate(names)
 
-        async def open_some() -> None:
+        async def open_pending() -> None:
             """Open archives until none is pending. Several of these loops run concurrently and share the iterator."""
-            for place, name in waiting:
+            for index, name in pending:
                 if name in unpacked:
-                    opened[place] = os.open(os.devnull, os.O_RDONLY)
+                    opened[index] = os.open(os.devnull, os.O_RDONLY)
                 else:
-                    opened[place] = await self._open(name, spec, on_bytes)
+                    opened[index] = await self._open(name, spec, on_bytes)
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(min(len(names), DOWNLOADS_AT_ONCE) - 1):
-                    group.create_task(open_some())
-                await open_some()
+                for _ in range(min(len(names), DOWNLOAD_CONCURRENCY) - 1):
+                    group.create_task(open_pending())
+                await open_pending()
         except BaseException as error:
             close_all(opened.values())
             raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
         self._unpacked_data.on_opened(key, spec)
-        return [opened[place] for place in range(len(names))]
+        return [opened[index] for index in range(len(names))]
 
     async def _open(self, name: str, spec: TaskSpec, on_bytes: OnBytes) -> int:
         """Open one archive, verifying it if it may be corrupt, or is for a function and was not verified recently."""
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
-        verifies = name in self._maybe_damaged or (is_for_functions and name not in self._verified_at)
-        descriptor = await self._files.open(name, on_bytes, verifies=verifies)
-        if verifies:
+        should_verify = name in self._maybe_damaged or (is_for_functions and name not in self._verified_at)
+        descriptor = await self._access.open(name, on_bytes, should_verify=should_verify)
+        if should_verify:
             self._maybe_damaged.discard(name)
-            if os.fstat(descriptor).st_size > QUICK_BYTES_MAX:
+            if os.fstat(descriptor).st_size > ALWAYS_VERIFY_BYTES_MAX:
                 self._verified_at[name] = monotonic()
         return descriptor
 
-    def download_ahead(self, names: Sequence[str]) -> None:
+    def prefetch(self, names: Sequence[str]) -> None:
         """Queue archives for prefetching, because a task is likely to need them. Drops them if the queue is full."""
         with contextlib.suppress(asyncio.QueueFull):
             for name in names:
-                self._to_download_ahead.put_nowait(name)
+                self._prefetch_queue.put_nowait(name)
 
-    async def keep_downloading_ahead(self) -> None:
+    async def run_prefetcher(self) -> None:
         """Prefetch queued archives until canceled. Errors are ignored, because the task retries and reports them."""
         while True:
-            name = await self._to_download_ahead.get()
-            self._forget_old_downloads()
-            self._downloaded_ahead_at[name] = monotonic()
-            await self._files.try_download(name)
+            name = await self._prefetch_queue.get()
+            self._expire_prefetches()
+            self._prefetched_at[name] = monotonic()
+            await self._access.try_download(name)
 
-    def _forget_old_downloads(self) -> None:
-        self._downloaded_ahead_at = {
-            name: at for name, at in self._downloaded_ahead_at.items() if monotonic() - at < AHEAD_S
+    def _expire_prefetches(self) -> None:
+        self._prefetched_at = {
+            name: at for name, at in self._prefetched_at.items() if monotonic() - at < PREFETCH_HOLD_S
         }
 
-    def on_copy_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
+    def on_snapshot_opened(self, key: AttemptKey, names: Iterable[str]) -> None:
         """Mark the archives of the snapshot that an attempt resumes from as in use. Call this after `open`."""
         self._opened[key] += names
 
     def in_use(self) -> set[str]:
         """Return the archives that attempts have open or that were prefetched."""
-        self._forget_old_downloads()
-        return set(self._downloaded_ahead_at).union(*self._opened.values())
+        self._expire_prefetches()
+        return set(self._prefetched_at).union(*self._opened.values())
 
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
         """Release the archives of finished attempts. After a machine error at start, mark them for verification."""

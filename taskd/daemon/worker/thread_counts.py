@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT
+from taskd.core.tasks.spec import MILLI_PER_UNIT
 
 OPENMP_VARIABLE = "OMP_NUM_THREADS"
 THREAD_VARIABLES = (
@@ -20,14 +20,14 @@ THREAD_VARIABLES = (
 )
 
 
-def with_thread_counts(begin: Begin) -> Begin:
+def with_thread_counts(request: LaunchRequest) -> LaunchRequest:
     """Add THREAD_VARIABLES to an attempt that requests CPUs. Variables that the task sets itself are kept."""
-    spec = begin.spec
+    spec = request.spec
     if "cpus" not in spec.resources or spec.type not in ("command", "python"):
-        return begin
+        return request
     if spec.software == SLURM_JOB:  # Slurm sets none of them, and job scripts rely on that.
-        return begin
+        return request
     if OPENMP_VARIABLE in spec.env:  # The libraries use this variable only if their own variable is not set.
-        return begin
-    count = max(1, spec.resources["cpus"] // THOUSANDTHS_PER_UNIT)
-    return Begin(begin.key, replace(spec, env={**dict.fromkeys(THREAD_VARIABLES, str(count)), **spec.env}))
+        return request
+    count = max(1, spec.resources["cpus"] // MILLI_PER_UNIT)
+    return LaunchRequest(request.key, replace(spec, env={**dict.fromkeys(THREAD_VARIABLES, str(count)), **spec.env}))

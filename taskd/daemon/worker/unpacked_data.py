@@ -19,7 +19,7 @@ from taskd.worker.supervisor.messages import DataParts
 
 KEPT_BYTES_MAX = 1 << 20  # Smaller archives are kept, so that tasks with little data start without a supervisor query.
 CHECK_S = 1.0
-ANSWER_S_MAX = 5.0
+RESPONSE_S_MAX = 5.0
 ARCHIVES_TO_KEEP_MAX = 10_000
 
 
@@ -37,10 +37,10 @@ class UnpackedData:
         self._archives_to_keep: set[str] = set()
         self._has_work = asyncio.Event()  # Set while there are parts to check.
 
-    async def without_archive(self, spec: TaskSpec) -> Collection[str]:
+    async def unpacked_only_parts(self, spec: TaskSpec) -> Collection[str]:
         """Return the task's data parts that are already unpacked, so that their missing archives are not needed."""
         missing = tuple(name for name in self._parts_of(spec) if not self._files.access.stored_bytes(name))
-        return await self._unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
+        return await self._query_unpacked(DataParts(spec.owner, spec.origin, missing)) if missing else ()
 
     def on_opened(self, key: AttemptKey, spec: TaskSpec) -> None:
         """Record the large archives that an attempt is about to unpack, so that they are removed afterwards."""
@@ -64,13 +64,13 @@ class UnpackedData:
             self._archives_to_keep.clear()
         self._archives_to_keep.update(name for name in names if not self._files.access.stored_bytes(name))
 
-    async def keep_removing_archives(self) -> None:
+    async def remove_unpacked_archives(self) -> None:
         """Delete each attempt's data archives as soon as all of its parts are unpacked, until canceled."""
         while await self._has_work.wait():
             await asyncio.sleep(CHECK_S)
             for parts in {*self._unpacking.values(), *self._awaiting_last_check}:
                 self._awaiting_last_check.discard(parts)
-                if len(await self._unpacked(parts)) == len(parts.names):
+                if len(await self._query_unpacked(parts)) == len(parts.names):
                     self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
                     with contextlib.suppress(OSError):  # The archives then remain until they expire.
                         await asyncio.to_thread(self._files.deletion.remove_cached, parts.names)
@@ -85,11 +85,13 @@ class UnpackedData:
         # Function processes are restarted from the same open archives, so those must be kept.
         if spec.type != "command" or not self._files.access.is_cache:
             return []
-        return sorted(set(files.needed).difference(replace(files, data={}).needed, self._archives_to_keep))
+        return sorted(
+            set(files.required_archives).difference(replace(files, data={}).required_archives, self._archives_to_keep)
+        )
 
-    async def _unpacked(self, parts: DataParts) -> list[str]:
+    async def _query_unpacked(self, parts: DataParts) -> list[str]:
         """Query the supervisor for which of these parts are unpacked. Return an empty list on timeout."""
         try:
-            return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), ANSWER_S_MAX)
+            return await asyncio.wait_for(self._supervisor.unpacked_parts(parts), RESPONSE_S_MAX)
         except TimeoutError:
             return []

@@ -11,7 +11,7 @@ from pathlib import Path
 from taskd.protocol.messages import GpuUsage, Usage
 from taskd.util.system.small_files import read_or_empty
 
-FIRST_S = 0.5  # Measuring the load takes two readings.
+FIRST_REPORT_DELAY_S = 0.5  # Measuring the load takes two readings.
 PERIOD_S = 5.0
 REFRESH_S = 60.0  # Small changes are reported after this time.
 # A change is large if it exceeds this fraction of the total. For the disk, it is a fraction of the free space, so that
@@ -36,7 +36,7 @@ class UsageMeter:
         """Call `report` on each large change and every REFRESH_S, until canceled."""
         clock = asyncio.get_running_loop().time
         self._measure_cpus()
-        await asyncio.sleep(FIRST_S)
+        await asyncio.sleep(FIRST_REPORT_DELAY_S)
         reported: Usage | None = None
         reported_at = 0.0
         while True:
@@ -65,7 +65,7 @@ class UsageMeter:
         lines = [line for line in read_or_empty(self._root / "proc/stat").splitlines() if line.startswith("cpu")]
         if not lines:
             return 0, 0.0
-        ticks = [int(word) for word in lines[0].split()[1:9]]  # "user" and "nice" include the later guest fields.
+        ticks = [int(field) for field in lines[0].split()[1:9]]  # "user" and "nice" include the later guest fields.
         idle_ticks = sum(ticks[3:5])  # with iowait
         busy_ticks = sum(ticks) - idle_ticks
         load = (busy_ticks - self._busy_ticks) / max(1, sum(ticks) - self._all_ticks)

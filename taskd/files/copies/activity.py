@@ -19,15 +19,15 @@ from taskd.files.copies.tree import walk
 RECENT_NS = (50_000_000, 500_000_000, 3_000_000_000)
 OPEN_WEIGHT = 2 * len(RECENT_NS)  # An open file outweighs logs that are written occasionally.
 HISTORY_S = 600.0
-QUIET_PART = 0.25  # Initially, only this fraction of samples counts as quiet.
+QUIET_QUANTILE = 0.25  # Initially, only this fraction of samples counts as quiet.
 
 
-def activity_of(top: str, written: Collection[int]) -> int:
+def measure_activity(root: str, open_inodes: Collection[int]) -> int:
     """Return a directory's current activity score. `open_inodes` are open for writing. Raises OSError."""
     activity = 0
     now_ns = time.time_ns()
-    for _, status in walk(os.fsencode(top)):
-        if status.st_ino in written:
+    for _, status in walk(os.fsencode(root)):
+        if status.st_ino in open_inodes:
             activity += OPEN_WEIGHT
         if (age_ns := now_ns - status.st_ctime_ns) < RECENT_NS[-1]:
             activity += sum(age_ns < recent_ns for recent_ns in RECENT_NS)
@@ -46,13 +46,13 @@ class ActivityHistory:
         while self._samples[0][0] < now - HISTORY_S:
             self._samples.popleft()
 
-    def is_quiet(self, activity: int, waited_part: float) -> bool:
+    def is_quiet(self, activity: int, waited_fraction: float) -> bool:
         """Whether `activity` is low enough, relative to recent samples, to snapshot or stop the program now.
 
         `waited_fraction` is how much of the maximum wait has elapsed. At 0, the activity must be within the lowest
         QUIET_QUANTILE of the samples. The threshold then rises until, at 1, any activity is accepted.
         """
-        if waited_part >= 1:
+        if waited_fraction >= 1:
             return True
-        quieter = sum(other < activity for _, other in self._samples)
-        return quieter <= len(self._samples) * (QUIET_PART + (1 - QUIET_PART) * waited_part)
+        quieter_count = sum(other < activity for _, other in self._samples)
+        return quieter_count <= len(self._samples) * (QUIET_QUANTILE + (1 - QUIET_QUANTILE) * waited_fraction)

@@ -22,11 +22,11 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.errors import TaskdError
-from taskd.files.copies.chunks import ChunkSet, CopyStore, SpoolFull
-from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, CopyIndex, SentFile, TreeNode
-from taskd.files.copies.tree import content_of, read_chunks, walk
-from taskd.files.left_files import WORK
-from taskd.files.results import State, state_of
+from taskd.files.copies.chunks import ChunkSet, SnapshotStore, SpoolFull
+from taskd.files.copies.index import CHUNK_BYTES, HOLE, INDEX_BYTES_MAX, SentFile, SnapshotIndex, TreeNode
+from taskd.files.copies.tree import content_signature, read_chunks, walk
+from taskd.files.leftover_files import WORK
+from taskd.files.results import State, file_state
 from taskd.files.tar import NS_PER_S
 from taskd.files.writing import OnBytes
 from taskd.protocol.messages import PACKS_MAX
@@ -43,10 +43,10 @@ COARSE_TICK_NS = 2 * NS_PER_S  # The same, for file systems without subsecond ti
 _FILE_SYSTEMS_IN_MEMORY = ("tmpfs", "ramfs")
 
 # Returns the inodes of the files that the program has open or mapped for writing.
-FindWritten = Callable[[], Collection[int]]
+FindOpenInodes = Callable[[], Collection[int]]
 
 
-class StoredCopy(NamedTuple):
+class StoredSnapshot(NamedTuple):
     """The archives that make up a complete snapshot."""
 
     index_name: str
@@ -65,23 +65,23 @@ class DirectoryCapture:
 
     def __init__(
         self,
-        top: str,
-        index: CopyIndex,
+        sandbox_root: str,
+        index: SnapshotIndex,
         chunks: ChunkSet,
         installed: Mapping[bytes, State],
-        find_written: FindWritten,
+        find_open_inodes: FindOpenInodes,
         on_bytes: OnBytes,
     ) -> None:
-        self._top = os.fsencode(top)
+        self._sandbox_root = os.fsencode(sandbox_root)
         self._index = index
         self._chunks = chunks
         self._installed = installed
-        self._find_written = find_written
+        self._find_open_inodes = find_open_inodes
         self._on_bytes = on_bytes
         self._checksum = 0  # of all names and states at the last `capture`
-        self._has_reliable_times = mounts.type_of(os.stat(top).st_dev) not in _FILE_SYSTEMS_IN_MEMORY
+        self._has_reliable_times = mounts.file_system_type(os.stat(sandbox_root).st_dev) not in _FILE_SYSTEMS_IN_MEMORY
 
-    def read_ahead(self, store: CopyStore) -> None:
+    def read_ahead(self, store: SnapshotStore) -> None:
         """Read the changed files while the program still runs, so that the pause for `capture` is short.
 
         If the spool fills up, its chunks are uploaded to `store` early.
@@ -89,52 +89,54 @@ class DirectoryCapture:
         nodes = self._index.nodes
         # A writer that is not in this list opens its file later, and so gives it a later timestamp.
         listed_ns = time.time_ns()
-        written = self._find_written()
+        open_inodes = self._find_open_inodes()
         for name, status in self._walk():
-            known = nodes.get(name)
-            if not stat.S_ISREG(status.st_mode) or self._is_current(known, status):
+            previous = nodes.get(name)
+            if not stat.S_ISREG(status.st_mode) or self._is_current(previous, status):
                 continue
-            is_reliable = status.st_ino not in written and self._would_show_change(status, listed_ns)
+            is_reliable = status.st_ino not in open_inodes and self._is_ctime_reliable(status, listed_ns)
             with contextlib.suppress(OSError):  # The program changed the file. Any other error will recur in `capture`.
-                if is_reliable or known is None or not self._chunks.has_all(known.packed_digests()):
+                if is_reliable or previous is None or not self._chunks.has_all(previous.packed_digests()):
                     nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=store)
                 else:  # `capture` must reread the whole file anyway, but need not also spool the appended data.
-                    self._spool_file(name, status.st_size, store, start=known.size - known.size % CHUNK_BYTES)
+                    self._spool_file(name, status.st_size, store, start=previous.size - previous.size % CHUNK_BYTES)
 
-    def capture(self, overflow: CopyStore | None = None) -> None:
+    def capture(self, overflow: SnapshotStore | None = None) -> None:
         """Update the index to the directory's current state. No process may modify the directory meanwhile.
 
         Args:
             overflow: Receives chunks if the spool fills up. If None, the network is not used.
         """
-        before = self._index.nodes
+        previous_nodes = self._index.nodes
         nodes: dict[bytes, TreeNode] = {}
         now_ns = time.time_ns()
-        written = self._find_written()
+        open_inodes = self._find_open_inodes()
         self._checksum = 0
         for name, status in self._walk():
-            self._checksum += hash((name, state_of(status)))
-            known = before.get(name)
+            self._checksum += hash((name, file_state(status)))
+            previous = previous_nodes.get(name)
             if status.st_rdev:
                 raise TaskdError(f"{os.fsdecode(name)!r} is a device")
             if not stat.S_ISREG(status.st_mode):
-                nodes[name] = TreeNode.of(status, content_of(self._path_of(name), status, on_bytes=lambda _: None))
-            elif known is not None and status.st_ino not in written and self._is_current(known, status):
-                nodes[name] = known
+                nodes[name] = TreeNode.from_stat(
+                    status, content_signature(self._path_of(name), status, on_bytes=lambda _: None)
+                )
+            elif previous is not None and status.st_ino not in open_inodes and self._is_current(previous, status):
+                nodes[name] = previous
             else:
-                is_reliable = status.st_ino not in written and self._would_show_change(status, now_ns)
+                is_reliable = status.st_ino not in open_inodes and self._is_ctime_reliable(status, now_ns)
                 nodes[name] = self._read_node(name, status, is_reliable=is_reliable, overflow=overflow)
         self._index.nodes = nodes
 
     def require_unchanged(self) -> None:
         """Raise TaskdError if the directory has changed since the last `capture`."""
-        if sum(hash((name, state_of(status))) for name, status in self._walk()) != self._checksum:
+        if sum(hash((name, file_state(status))) for name, status in self._walk()) != self._checksum:
             raise TaskdError("a process that cannot be paused writes to it, such as one in a Docker container")
 
-    def store(self, store: CopyStore) -> StoredCopy:
+    def store(self, store: SnapshotStore) -> StoredSnapshot:
         """Complete the snapshot by uploading the new chunks and the index from the last `capture`."""
         chunks = self._chunks
-        self.forget_unused(store)
+        self.release_unused_chunks(store)
         chunks.store_spool(store)
         if len(chunks.packs) > PACKS_MAX:
             raise SpoolFull("the worker has too little free space for a directory of this size")
@@ -143,10 +145,10 @@ class DirectoryCapture:
         if len(data) > INDEX_BYTES_MAX:
             raise TaskdError("its file list is too large")
         name = store.put(len(data), lambda file: file.write(data))
-        chunks.on_copy_complete()
-        return StoredCopy(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))
+        chunks.on_snapshot_complete()
+        return StoredSnapshot(name, tuple(chunks.packs), len(data) + sum(pack.size for pack in chunks.packs.values()))
 
-    def forget_unused(self, store: CopyStore) -> None:
+    def release_unused_chunks(self, store: SnapshotStore) -> None:
         """Release the chunks that no file references anymore."""
         self._chunks.keep_only({digest for node in self._index.nodes.values() for digest in node.packed_digests()})
         self._chunks.release_unused(store)
@@ -154,7 +156,7 @@ class DirectoryCapture:
     def _walk(self) -> Iterator[tuple[bytes, os.stat_result]]:
         """Yield the name and stat result of each entry to snapshot, skipping unmodified installed files."""
         hole_bytes = 0
-        for count, (name, status) in enumerate(walk(self._top)):
+        for count, (name, status) in enumerate(walk(self._sandbox_root)):
             if count >= NODES_MAX:
                 raise TaskdError(f"it has more than {NODES_MAX:,} files")
             hole_bytes += max(0, status.st_size - status.st_blocks * 512)
@@ -162,25 +164,25 @@ class DirectoryCapture:
                 name_text = os.fsdecode(os.path.basename(name))
                 raise TaskdError(f"its sparse files, such as {name_text!r}, have more than 4 TiB of holes in total")
             self._on_bytes(0)
-            if name not in self._installed or self._installed[name] != state_of(status):
+            if name not in self._installed or self._installed[name] != file_state(status):
                 yield name, status
 
-    def _is_current(self, known: TreeNode | None, status: os.stat_result) -> bool:
+    def _is_current(self, previous: TreeNode | None, status: os.stat_result) -> bool:
         """Whether a file can be skipped: it is unchanged since `previous`, and all its chunks are still stored."""
-        if known is None or not self._has_reliable_times:
+        if previous is None or not self._has_reliable_times:
             return False
-        return known.has_status(status) and self._chunks.has_all(known.packed_digests())
+        return previous.matches_stat(status) and self._chunks.has_all(previous.packed_digests())
 
-    def _would_show_change(self, status: os.stat_result, moment_ns: int) -> bool:
+    def _is_ctime_reliable(self, status: os.stat_result, reference_ns: int) -> bool:
         """Whether any write after `reference_ns` is certain to change the file's ctime.
 
         It is not if the last write fell within the same clock tick. Git calls such files "racily clean".
         """
         tick_ns = TICK_NS if status.st_ctime_ns % NS_PER_S else COARSE_TICK_NS
-        return self._has_reliable_times and status.st_ctime_ns < moment_ns - tick_ns
+        return self._has_reliable_times and status.st_ctime_ns < reference_ns - tick_ns
 
     def _read_node(
-        self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: CopyStore | None
+        self, name: bytes, status: os.stat_result, *, is_reliable: bool, overflow: SnapshotStore | None
     ) -> TreeNode:
         """Read a file and return its index node. Its chunks are spooled unless it is an unmodified sent file.
 
@@ -190,17 +192,17 @@ class DirectoryCapture:
         sent = self._index.history.sent.get(name)
         if (
             sent is not None
-            and _looks_as_sent(sent, status)
-            and content_of(path, status, self._on_bytes) == sent.content
+            and _may_be_unmodified(sent, status)
+            and content_signature(path, status, self._on_bytes) == sent.content
         ):
-            node = TreeNode.of(status, sent.content, is_sent=True)
+            node = TreeNode.from_stat(status, sent.content, is_sent=True)
         else:
-            node = TreeNode.of(status, self._spool_file(name, status.st_size, overflow))
+            node = TreeNode.from_stat(status, self._spool_file(name, status.st_size, overflow))
         # If a directory was renamed, this name may have resolved to a different file.
-        is_same_file = node.has_status(os.lstat(path))
+        is_same_file = node.matches_stat(os.lstat(path))
         return node if is_reliable and is_same_file else replace(node, changed_ns=0)
 
-    def _spool_file(self, name: bytes, size: int, overflow: CopyStore | None, start: int = 0) -> bytes:
+    def _spool_file(self, name: bytes, size: int, overflow: SnapshotStore | None, start: int = 0) -> bytes:
         """Spool a file's chunks from offset `start`, and return their concatenated digests.
 
         A full spool is flushed to `overflow`. Raises SpoolFull if that is not possible.
@@ -223,27 +225,27 @@ class DirectoryCapture:
         return b"".join(digests)
 
     def _path_of(self, name: bytes) -> bytes:
-        return self._top + b"/" + name
+        return self._sandbox_root + b"/" + name
 
-    def largest_part(self) -> tuple[str, int]:
+    def largest_entry(self) -> tuple[str, int]:
         """Return the name and size in bytes of the largest top-level file or directory that the task has written.
 
         This is shown to the user when a snapshot fails.
         """
         sizes = Counter[bytes]({b".": 0})
         with contextlib.suppress(OSError):
-            for name, status in walk(self._top):
-                known = self._index.nodes.get(name)
-                if stat.S_ISREG(status.st_mode) and not (known is not None and known.is_sent):
+            for name, status in walk(self._sandbox_root):
+                previous = self._index.nodes.get(name)
+                if stat.S_ISREG(status.st_mode) and not (previous is not None and previous.is_sent):
                     first, slash, _ = name.removeprefix(os.fsencode(f"{WORK}/")).partition(b"/")
                     sizes[first + slash] += status.st_size
         ((name, size_bytes),) = sizes.most_common(1)
         return name.decode(errors="replace"), size_bytes
 
 
-def _looks_as_sent(sent: SentFile, status: os.stat_result) -> bool:
+def _may_be_unmodified(sent: SentFile, status: os.stat_result) -> bool:
     """Whether a file's type and mtime match the sent file, so that comparing contents is worthwhile.
 
     A file that the task has hard-linked does not count as sent.
     """
-    return stat.S_ISREG(sent.mode) and sent.has_time_of(status) and status.st_nlink == 1
+    return stat.S_ISREG(sent.mode) and sent.matches_mtime(status) and status.st_nlink == 1

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from taskd.errors import TaskdError
 from taskd.files.archive import Sink, WriteArchive
-from taskd.files.copies.index import CHUNK_BYTES, ChunkPlace, Pack
+from taskd.files.copies.index import CHUNK_BYTES, ChunkLocation, Pack
 from taskd.files.writing import write_content
 from taskd.util.formats.sizes import format_size
 
@@ -22,17 +22,17 @@ SPOOL = "spool"  # file name in the shim's directory
 FREE_PER_SPOOLED = 3  # The spool may grow only while the free disk space is this many times its size.
 FREE_PER_SPOOLED_MIN = 2  # Below this ratio the spool is discarded, because tasks need the space.
 PACKS_MERGED_ABOVE = 16
-OWN_PACKS_MAX = 6  # In each upload, this many of the largest files get a dedicated pack.
-OWN_PACK_BYTES_MIN = 16 << 20
+DEDICATED_PACKS_MAX = 6  # In each upload, this many of the largest files get a dedicated pack.
+DEDICATED_PACK_BYTES_MIN = 16 << 20
 # Chunks that are likely to become obsolete together share a pack. A large file forms its own group, keyed by name.
-NEW_FILES = b"/new"
-OLD_FILES = b"/old"
+NEW_CHUNKS_GROUP = b"/new"
+REPACKED_CHUNKS_GROUP = b"/old"
 
 
-class CopyStore(Protocol):
+class SnapshotStore(Protocol):
     """The file store operations needed for one snapshot. Methods raise OSError and TaskdError."""
 
-    def check_room(self, size_bytes: int) -> None:
+    def check_space(self, size_bytes: int) -> None:
         """Raise an error unless `size_bytes` fit in the store."""
 
     def put(self, size_bytes: int, write: WriteArchive) -> str:
@@ -64,7 +64,7 @@ class ChunkSet:
         self._unreferenced_packs: set[str] = set()  # packs stored since the last complete snapshot
         self._known_digests: set[bytes] = set()  # all chunks in `packs` and in the spool
         self._digests_to_repack: set[bytes] = set()  # chunks whose pack was discarded
-        self._spooled_chunks: defaultdict[bytes, dict[bytes, ChunkPlace]] = defaultdict(dict)  # by group and digest
+        self._spooled_chunks: defaultdict[bytes, dict[bytes, ChunkLocation]] = defaultdict(dict)  # by group and digest
         self._spool: int | None = None
         self._spool_bytes = 0
         self._allowed_bytes = 0  # the spool can grow to this size without rechecking the disk
@@ -83,26 +83,28 @@ class ChunkSet:
         """Spool a chunk of the file with this name and size, unless it is a duplicate. Raises SpoolFull."""
         if digest in self._known_digests:
             return
-        self._require_room(self._spool_bytes + len(data))
+        self._require_space(self._spool_bytes + len(data))
         if self._spool is None:
             self._spool = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
         os.lseek(self._spool, self._spool_bytes, os.SEEK_SET)  # A failed write may have left trailing bytes.
         write_content(self._spool, [data], on_bytes=lambda _: None)
-        group = name if file_bytes >= OWN_PACK_BYTES_MIN else NEW_FILES
-        self._spooled_chunks[OLD_FILES if digest in self._digests_to_repack else group][digest] = ChunkPlace(
-            self._spool_bytes, len(data)
+        group = name if file_bytes >= DEDICATED_PACK_BYTES_MIN else NEW_CHUNKS_GROUP
+        self._spooled_chunks[REPACKED_CHUNKS_GROUP if digest in self._digests_to_repack else group][digest] = (
+            ChunkLocation(self._spool_bytes, len(data))
         )
         self._spool_bytes += len(data)
         self._known_digests.add(digest)
 
-    def _require_room(self, size_bytes: int) -> None:
+    def _require_space(self, size_bytes: int) -> None:
         """Raise SpoolFull unless the spool may grow to this size. The disk is measured about once per CHUNK_BYTES."""
         if size_bytes <= self._allowed_bytes:
             return
-        room_bytes = self._free_bytes() + self._spool_bytes
-        self._allowed_bytes = min(size_bytes + CHUNK_BYTES, room_bytes // (FREE_PER_SPOOLED + 1))
+        available_bytes = self._free_bytes() + self._spool_bytes
+        self._allowed_bytes = min(size_bytes + CHUNK_BYTES, available_bytes // (FREE_PER_SPOOLED + 1))
         if size_bytes > self._allowed_bytes:
-            raise SpoolFull(f"the changes need more than a quarter of the {format_size(room_bytes)} free on the worker")
+            raise SpoolFull(
+                f"the changes need more than a quarter of the {format_size(available_bytes)} free on the worker"
+            )
 
     def _free_bytes(self) -> int:
         disk = os.statvfs(self._directory)
@@ -127,7 +129,7 @@ class ChunkSet:
 
     # -- Packs ---------------------------------------------------------------------------------------------------------
 
-    def store_spool(self, store: CopyStore, *, in_groups: bool = True) -> None:
+    def store_spool(self, store: SnapshotStore, *, in_groups: bool = True) -> None:
         """Move all spooled chunks into new packs.
 
         With `in_groups`, each of the largest files gets a dedicated pack and the chunks of discarded packs share
@@ -136,16 +138,16 @@ class ChunkSet:
         """
         sizes = {group: sum(it.size for it in chunks.values()) for group, chunks in self._spooled_chunks.items()}
         if any(sizes.values()):
-            store.check_room(sum(sizes.values()))
-        large = sorted((group for group in sizes if sizes[group] >= OWN_PACK_BYTES_MIN), key=sizes.__getitem__)
-        with_own_pack = {OLD_FILES, *large[-OWN_PACKS_MAX:]} if in_groups else set()
-        for group in sizes.keys() - with_own_pack - {NEW_FILES}:
-            self._spooled_chunks[NEW_FILES].update(self._spooled_chunks.pop(group))
+            store.check_space(sum(sizes.values()))
+        large = sorted((group for group in sizes if sizes[group] >= DEDICATED_PACK_BYTES_MIN), key=sizes.__getitem__)
+        dedicated_groups = {REPACKED_CHUNKS_GROUP, *large[-DEDICATED_PACKS_MAX:]} if in_groups else set()
+        for group in sizes.keys() - dedicated_groups - {NEW_CHUNKS_GROUP}:
+            self._spooled_chunks[NEW_CHUNKS_GROUP].update(self._spooled_chunks.pop(group))
         for chunks in filter(None, self._spooled_chunks.values()):
             self._store_pack(chunks, store)
         self.drop_spool()
 
-    def _store_pack(self, chunks: dict[bytes, ChunkPlace], store: CopyStore) -> None:
+    def _store_pack(self, chunks: dict[bytes, ChunkLocation], store: SnapshotStore) -> None:
         """Upload these spooled chunks as one new pack, and record each chunk's location in it."""
         # The salt makes each pack's name unique, so a pack that is no longer referenced is never needed again.
         salt = os.urandom(16)
@@ -158,7 +160,7 @@ class ChunkSet:
 
         pack = Pack(len(salt), {})
         for digest, chunk in chunks.items():
-            pack.chunks[digest] = ChunkPlace(pack.size, chunk.size)
+            pack.chunks[digest] = ChunkLocation(pack.size, chunk.size)
             pack.size += chunk.size
         name = store.put(pack.size, write)
         self.packs[name] = pack
@@ -172,7 +174,7 @@ class ChunkSet:
         self.packs = {name: pack for name, pack in self.packs.items() if pack.chunks}
         self._rebuild_known()
 
-    def review_packs(self, store: CopyStore) -> None:
+    def discard_stale_packs(self, store: SnapshotStore) -> None:
         """Discard the packs that the store has lost and those that `packs_to_merge` selects.
 
         The next snapshot rereads their chunks from the directory and puts them in a new pack.
@@ -182,13 +184,13 @@ class ChunkSet:
             self._digests_to_repack.update(self.packs.pop(name).chunks)
         self._rebuild_known()
 
-    def release_unused(self, store: CopyStore) -> None:
+    def release_unused(self, store: SnapshotStore) -> None:
         """Release packs that were uploaded since the last complete snapshot but are no longer needed."""
         for name in self._unreferenced_packs - self.packs.keys():
             store.release(name)
             self._unreferenced_packs.remove(name)
 
-    def on_copy_complete(self) -> None:
+    def on_snapshot_complete(self) -> None:
         """Record that a stored index now references all current packs, so `release_unused` must not release them."""
         self._unreferenced_packs.clear()
         self._digests_to_repack.clear()

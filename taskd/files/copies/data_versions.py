@@ -34,29 +34,29 @@ def next_version(
         newest_output_ns: Returns the latest mtime of the files that the task has written.
     """
     now_ns = time.time_ns()
-    known = set(_split(previous.signatures)) if previous is not None else set()
+    previous_signatures = set(_split_signatures(previous.signatures)) if previous is not None else set()
     signatures = []
     touched = {}
-    for name, status in _files(os.fsencode(unpacked)):
+    for name, status in _regular_files(os.fsencode(unpacked)):
         on_bytes(0)
         signature = blake3(b"%s\0%d %d" % (name, status.st_size, status.st_mtime_ns)).digest(SIGNATURE_BYTES)
         signatures.append(signature)
-        if previous is None or not known:
+        if previous is None or not previous_signatures:
             continue
-        if signature not in known and status.st_mtime_ns <= newest_output_ns():
+        if signature not in previous_signatures and status.st_mtime_ns <= newest_output_ns():
             touched[name] = now_ns
-        elif signature in known and name in previous.touched:
+        elif signature in previous_signatures and name in previous.touched:
             touched[name] = previous.touched[name]
     return DataVersion(list(parts), now_ns, b"".join(signatures), touched)
 
 
-def _files(path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def _regular_files(path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield the regular files under a directory. If `path` is itself a file, yield it with an empty name."""
     status = os.lstat(path)
-    found = walk(path, with_caches=True) if stat.S_ISDIR(status.st_mode) else [(b"", status)]
-    return ((name, status) for name, status in found if stat.S_ISREG(status.st_mode))
+    entries = walk(path, with_caches=True) if stat.S_ISDIR(status.st_mode) else [(b"", status)]
+    return ((name, status) for name, status in entries if stat.S_ISREG(status.st_mode))
 
 
-def _split(signatures: bytes) -> Iterator[bytes]:
+def _split_signatures(signatures: bytes) -> Iterator[bytes]:
     for start in range(0, len(signatures), SIGNATURE_BYTES):
         yield signatures[start : start + SIGNATURE_BYTES]

@@ -13,8 +13,8 @@ import stat
 from collections.abc import Iterable
 from pathlib import PurePath
 
-from taskd.files.archive import OURS
-from taskd.files.left_files import WORK
+from taskd.files.archive import RESERVED_PREFIX
+from taskd.files.leftover_files import WORK
 
 
 class FormerPaths:
@@ -27,10 +27,14 @@ class FormerPaths:
             chain are used.
     """
 
-    def __init__(self, top: str, tops: Iterable[bytes]) -> None:
-        self._work = f"{top}/{WORK}"
-        self.paths = [f"{other}/{WORK}" for other in map(os.fsdecode, tops) if _is_former(other, top)]
-        self.moved_aside: dict[str, str] = {}  # former path -> temporary path of whatever was there
+    def __init__(self, sandbox_root: str, former_roots: Iterable[bytes]) -> None:
+        self._work = f"{sandbox_root}/{WORK}"
+        self.paths = [
+            f"{other_root}/{WORK}"
+            for other_root in map(os.fsdecode, former_roots)
+            if _is_former_root(other_root, sandbox_root)
+        ]
+        self.displaced: dict[str, str] = {}  # former path -> temporary path of whatever was there
         self._created: list[str] = []  # directories, outermost first
         self._lock: int | None = None  # descriptor of our sandbox root, locked from `link` until `remove`
 
@@ -45,16 +49,16 @@ class FormerPaths:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         for path in self.paths:
             with contextlib.suppress(OSError):
-                if os.path.lexists(path) and not self.leads_here(path):
-                    aside = f"{os.path.dirname(path)}/{OURS}replaced-{os.urandom(4).hex()}"
-                    os.rename(path, aside)
-                    self.moved_aside[path] = aside
+                if os.path.lexists(path) and not self.resolves_here(path):
+                    temporary_path = f"{os.path.dirname(path)}/{RESERVED_PREFIX}replaced-{os.urandom(4).hex()}"
+                    os.rename(path, temporary_path)
+                    self.displaced[path] = temporary_path
             self._link(path)
 
-    def leads_here(self, path: str) -> bool:
+    def resolves_here(self, path: str) -> bool:
         return os.path.realpath(path) == os.path.realpath(self._work)
 
-    def find_stray(self) -> str:
+    def find_unsafe_path(self) -> str:
         """Return a path through which the program could reach files that are not its own, or "" if there is none.
 
         This is either a former path that resolves elsewhere, or an ancestor directory that any user could have created.
@@ -63,7 +67,7 @@ class FormerPaths:
         for path in self.paths:
             if not os.path.lexists(path):
                 self._link(path)
-            if os.path.lexists(path) and not self.leads_here(path):
+            if os.path.lexists(path) and not self.resolves_here(path):
                 return path
             if squatted := _find_squatted(path):
                 return squatted
@@ -75,8 +79,8 @@ class FormerPaths:
             with contextlib.suppress(OSError):
                 if os.readlink(path) == self._work:
                     os.unlink(path)
-                    if path in self.moved_aside:
-                        os.rename(self.moved_aside[path], path)
+                    if path in self.displaced:
+                        os.rename(self.displaced[path], path)
         for directory in reversed(self._created):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)
@@ -100,8 +104,8 @@ def _find_squatted(path: str) -> str:
     """Return the first path component that another user owns in a world-writable directory such as /var/tmp."""
     for component in (*reversed(PurePath(path).parents[:-1]), PurePath(path)):
         try:
-            is_open_to_all = os.stat(component.parent).st_mode & stat.S_IWOTH
-            if is_open_to_all and os.lstat(component).st_uid not in (0, os.geteuid()):
+            is_world_writable = os.stat(component.parent).st_mode & stat.S_IWOTH
+            if is_world_writable and os.lstat(component).st_uid not in (0, os.geteuid()):
                 return str(component)
         except OSError:
             break
@@ -123,13 +127,13 @@ def _is_in_use(path: str) -> bool:
     return False
 
 
-def _is_former(other: str, top: str) -> bool:
+def _is_former_root(other_root: str, sandbox_root: str) -> bool:
     """Whether `other_root` is the sandbox root of another attempt in the same retry chain."""
-    if "\0" in other or not os.path.isabs(other):
+    if "\0" in other_root or not os.path.isabs(other_root):
         return False
-    return other != top and _chain_digest(other) == _chain_digest(top)
+    return other_root != sandbox_root and _chain_digest(other_root) == _chain_digest(sandbox_root)
 
 
-def _chain_digest(top: str) -> str:
+def _chain_digest(sandbox_root: str) -> str:
     """Return the retry chain digest, which is the suffix of a sandbox root's name."""
-    return top.rpartition("-")[2]
+    return sandbox_root.rpartition("-")[2]

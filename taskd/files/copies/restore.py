@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from taskd.errors import ProtocolError
-from taskd.files.copies.index import CHUNK_BYTES, PART_MISSING, CopyIndex, TreeNode
+from taskd.files.copies.index import CHUNK_BYTES, CHUNK_MISSING_MESSAGE, SnapshotIndex, TreeNode
 from taskd.files.copies.sent_files import SentFiles
 from taskd.files.tar import PERMISSIONS
 from taskd.files.writing import OnBytes, write_content
@@ -18,16 +18,19 @@ from taskd.files.writing import OnBytes, write_content
 TICKS_MAX = 500  # How many times a restore may wait for the next clock tick, which takes 1 to 10 ms.
 TICK_S = 0.01
 POLLS_MAX = 10  # per tick
-_WITHOUT_CONTENT = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)  # S_IFCHR is only ever device 0, an overlayfs whiteout.
+# S_IFCHR is only ever device 0, an overlayfs whiteout.
+_SPECIAL_FILE_TYPES = (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)
 
 
-def restored_bytes(index: CopyIndex) -> int:
+def restored_bytes(index: SnapshotIndex) -> int:
     """Return an upper bound on the disk space for a snapshot's packed files. Hard links count once."""
     by_inode = {node.inode: node for node in index.nodes.values()}
     return sum(min(node.size, CHUNK_BYTES * len(node.packed_digests())) for node in by_inode.values())
 
 
-def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFiles, on_bytes: OnBytes) -> None:
+def restore(
+    sandbox_root: str, index: SnapshotIndex, packs: Mapping[str, int], sent: SentFiles, on_bytes: OnBytes
+) -> None:
     """Create all nodes of an index, and update the index with their new inodes and timestamps.
 
     Every node is newly created inside a directory from the index, so nothing is written through a symlink. Raises
@@ -37,7 +40,7 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
         packs: Open pack descriptors, by name.
         sent: The source of the sent files that are unchanged.
     """
-    prefix = os.fsencode(top) + b"/"
+    prefix = os.fsencode(sandbox_root) + b"/"
     first_paths: dict[tuple[int, bytes], bytes] = {}  # by inode and content
     for name, node in index.nodes.items():
         path = prefix + name
@@ -46,7 +49,7 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
             os.mkdir(path, 0o700)
         elif stat.S_ISLNK(node.mode) and b"\0" not in node.content:
             os.symlink(node.content, path)
-        elif stat.S_IFMT(node.mode) in _WITHOUT_CONTENT:
+        elif stat.S_IFMT(node.mode) in _SPECIAL_FILE_TYPES:
             os.mknod(path, stat.S_IFMT(node.mode))
         elif not node.is_file:
             raise ProtocolError(f"the snapshot has {os.fsdecode(name)!r}, which is not a file, a directory or a link")
@@ -57,23 +60,23 @@ def restore(top: str, index: CopyIndex, packs: Mapping[str, int], sent: SentFile
         else:
             _write_file(path, node, index, packs, on_bytes)
     for name, node in reversed(index.nodes.items()):  # Children first, because a directory may be read-only.
-        _set_time(prefix + name, node)
+        _set_mtime(prefix + name, node)
         if not stat.S_ISLNK(node.mode):
             os.chmod(prefix + name, node.mode & (PERMISSIONS | stat.S_ISVTX))
     _order_change_times(prefix, index.nodes)
     for name, node in index.nodes.items():
-        index.nodes[name] = TreeNode.of(os.lstat(prefix + name), node.content, is_sent=node.is_sent)
+        index.nodes[name] = TreeNode.from_stat(os.lstat(prefix + name), node.content, is_sent=node.is_sent)
     time.sleep(2 * TICK_S)  # Ensure that any later change gives a file a different timestamp.
 
 
-def _write_file(path: bytes, node: TreeNode, index: CopyIndex, packs: Mapping[str, int], on_bytes: OnBytes) -> None:
+def _write_file(path: bytes, node: TreeNode, index: SnapshotIndex, packs: Mapping[str, int], on_bytes: OnBytes) -> None:
     """Create a file from its chunks in the open packs. All-zero chunks become holes."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         for offset, pack, chunk in index.chunks_of(node):
             data = os.pread(packs[pack], chunk.size, chunk.offset) if pack in packs else b""
             if len(data) != chunk.size:
-                raise ProtocolError(PART_MISSING)
+                raise ProtocolError(CHUNK_MISSING_MESSAGE)
             os.lseek(descriptor, offset, os.SEEK_SET)
             write_content(descriptor, [data], on_bytes)
         os.ftruncate(descriptor, node.size)
@@ -81,7 +84,7 @@ def _write_file(path: bytes, node: TreeNode, index: CopyIndex, packs: Mapping[st
         os.close(descriptor)
 
 
-def _set_time(path: bytes, node: TreeNode) -> None:
+def _set_mtime(path: bytes, node: TreeNode) -> None:
     os.utime(path, ns=(node.modified_ns, node.modified_ns), follow_symlinks=False)
 
 
@@ -99,12 +102,12 @@ def _order_change_times(prefix: bytes, nodes: Mapping[bytes, TreeNode]) -> None:
     for position, name in enumerate(names):
         path = prefix + name
         with contextlib.suppress(PermissionError):
-            _set_time(path, nodes[name])
+            _set_mtime(path, nodes[name])
             for _ in range(POLLS_MAX if position in after_gap else 0):
                 if os.lstat(path).st_ctime_ns != previous_ctime_ns:
                     break
                 time.sleep(TICK_S / POLLS_MAX)
-                _set_time(path, nodes[name])
+                _set_mtime(path, nodes[name])
             previous_ctime_ns = os.lstat(path).st_ctime_ns
 
 
@@ -112,8 +115,8 @@ def _significant_gaps(times_ns: Sequence[int]) -> set[int]:
     """Return the positions in ascending `times_ns` that follow the TICKS_MAX largest gaps, relative to their age."""
 
     def significance(position: int) -> float:
-        before_ns = times_ns[position - 1]
-        return (times_ns[position] - before_ns) / (times_ns[-1] - before_ns)
+        previous_ns = times_ns[position - 1]
+        return (times_ns[position] - previous_ns) / (times_ns[-1] - previous_ns)
 
     gaps = (position for position in range(1, len(times_ns)) if times_ns[position] > times_ns[position - 1])
     return set(heapq.nlargest(TICKS_MAX, gaps, key=significance))

@@ -19,9 +19,9 @@ from functools import cache
 from msgspec.structs import replace
 
 from taskd.files.archive import FETCHED_LIST, OPEN_REGULAR
-from taskd.files.copies.index import DirectoryHistory, SentFile, is_plain_name
-from taskd.files.copies.tree import PYTHON_CACHE, content_of, walk
-from taskd.files.left_files import NO_RESULTS, WORK
+from taskd.files.copies.index import DirectoryHistory, SentFile, is_normalized_name
+from taskd.files.copies.tree import PYTHON_CACHE, content_signature, walk
+from taskd.files.leftover_files import NON_RESULT_NAMES, WORK
 from taskd.files.writing import OnBytes
 
 IsResult = Callable[[bytes], bool]  # Whether a name matches the patterns of `fetch`.
@@ -37,17 +37,19 @@ class SentFiles:
         history: What was sent to earlier attempts. This object keeps it up to date.
     """
 
-    def __init__(self, top: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
+    def __init__(self, sandbox_root: str, unpacked: str, history: DirectoryHistory, on_bytes: OnBytes) -> None:
         self.updated: list[bytes] = []  # files that `overlay` added, replaced or removed
         self.withheld: list[bytes] = []  # new or changed files that `overlay` did not apply
-        self._top = os.fsencode(os.path.realpath(top))
+        self._sandbox_root = os.fsencode(os.path.realpath(sandbox_root))
         self._unpack_directory = os.fsencode(unpacked)
         self._history = history
         self._on_bytes = on_bytes
         self._moved_names: set[bytes] = set()  # known to have the content recorded in the history
         self._fetched_list = _take_fetched_list(unpacked)
         self._files = {
-            name: SentFile(status.st_mode, content_of(self._source_of(name), status, on_bytes), status.st_mtime_ns)
+            name: SentFile(
+                status.st_mode, content_signature(self._source_of(name), status, on_bytes), status.st_mtime_ns
+            )
             for name, status in walk(self._unpack_directory, with_caches=True)
         }
 
@@ -78,7 +80,7 @@ class SentFiles:
             start: The command's working directory. It and its parents always accept new files.
             provided: Entries created by taskd itself, such as data symlinks and build output.
         """
-        outputs = _OutputDirectories(self._top, start, provided={*provided, *self._history.sent})
+        outputs = _OutputDirectories(self._sandbox_root, start, provided={*provided, *self._history.sent})
         removed = self._remove_outdated()
         # Directories are created on demand for the first file in them.
         parents = set(map(os.path.dirname, self._files))
@@ -91,11 +93,11 @@ class SentFiles:
 
     def _remove_outdated(self) -> set[bytes]:
         """Drop outdated sent files from the history. Delete and return those that the task has not modified."""
-        sent_before = self._history.sent
-        outdated = [name for name in sent_before if not self._is_same_as_before(name)]
-        removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_as_sent(name)}
+        previously_sent = self._history.sent
+        outdated = [name for name in previously_sent if not self._is_same_as_before(name)]
+        removed = {name for name in sorted(outdated, reverse=True) if self._remove_if_unmodified(name)}
         for name in outdated:
-            was_directory = stat.S_ISDIR(sent_before.pop(name).mode)
+            was_directory = stat.S_ISDIR(previously_sent.pop(name).mode)
             if name in removed and name not in self._files and not was_directory:
                 self.updated.append(name)
         return removed
@@ -107,8 +109,8 @@ class SentFiles:
             return False
         if stat.S_ISDIR(sent.mode):
             return not is_result(name) and not outputs.would_receive(name)
-        stays_out = name in self._fetched_list or self._history.declined.get(name) == sent
-        if stays_out or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
+        is_excluded = name in self._fetched_list or self._history.declined.get(name) == sent
+        if is_excluded or os.path.lexists(self._path_of(name)) or outputs.would_receive(name):
             self._decline(name)
             return False
         return True
@@ -121,30 +123,34 @@ class SentFiles:
 
     def unchanged(self) -> dict[bytes, os.stat_result]:
         """Return the stat results of all sent files that are still unmodified."""
-        found = {}
+        unchanged_files = {}
         for name, sent in self._history.sent.items():
-            status = self._status_of(name)
+            status = self._safe_lstat(name)
             if status is None or status.st_mode != sent.mode:
                 continue
-            has_its_time = sent.has_time_of(status) or stat.S_ISDIR(sent.mode)
-            if has_its_time and (name in self._moved_names or self._has_content(name, sent)):
-                found[name] = status
-        return found
+            has_same_mtime = sent.matches_mtime(status) or stat.S_ISDIR(sent.mode)
+            if has_same_mtime and (name in self._moved_names or self._has_content(name, sent)):
+                unchanged_files[name] = status
+        return unchanged_files
 
     def _is_same_as_before(self, name: bytes) -> bool:
         """Whether the user sent the same mode and content as last time. A different mtime is not a change."""
-        before = self._history.sent.get(name)
-        now = self._files.get(name)
-        return before is not None and now is not None and (before.mode, before.content) == (now.mode, now.content)
+        previous = self._history.sent.get(name)
+        current = self._files.get(name)
+        return (
+            previous is not None
+            and current is not None
+            and (previous.mode, previous.content) == (current.mode, current.content)
+        )
 
-    def _remove_if_as_sent(self, name: bytes) -> bool:
+    def _remove_if_unmodified(self, name: bytes) -> bool:
         """Remove a previously sent file unless the task modified it. Return whether it was removed."""
-        before = self._history.sent[name]
+        previous = self._history.sent[name]
         path = self._path_of(name)
-        if name not in self._moved_names and not self._has_content(name, before):
+        if name not in self._moved_names and not self._has_content(name, previous):
             return False
         with _writable(os.path.dirname(path)):
-            if not stat.S_ISDIR(before.mode):
+            if not stat.S_ISDIR(previous.mode):
                 os.unlink(path)
             elif set(os.listdir(path)) <= {PYTHON_CACHE}:
                 shutil.rmtree(path, ignore_errors=True)
@@ -165,7 +171,7 @@ class SentFiles:
         with _writable(os.path.dirname(path)):
             os.rename(self._source_of(name), path)
         os.utime(path, ns=(now_ns, now_ns), follow_symlinks=False)
-        self._history.sent[name] = replace(sent, laid_ns=os.lstat(path).st_mtime_ns)
+        self._history.sent[name] = replace(sent, installed_ns=os.lstat(path).st_mtime_ns)
         self._history.declined.pop(name, None)
         self._moved_names.add(name)
         self.updated.append(name)
@@ -186,18 +192,18 @@ class SentFiles:
 
     def _has_content(self, name: bytes, sent: SentFile) -> bool:
         """Whether the file `name` in the sandbox has the same type and content as `sent`."""
-        status = self._status_of(name)
+        status = self._safe_lstat(name)
         if status is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(sent.mode):
             return False
-        return content_of(self._path_of(name), status, self._on_bytes) == sent.content
+        return content_signature(self._path_of(name), status, self._on_bytes) == sent.content
 
-    def _status_of(self, name: bytes) -> os.stat_result | None:
+    def _safe_lstat(self, name: bytes) -> os.stat_result | None:
         """Return `lstat` for a name in the sandbox, or None if it does not exist or traverses a symlink."""
         self._on_bytes(0)
         parent = os.path.dirname(self._path_of(name))
         if name not in self._moved_names:
-            is_inside_top = is_plain_name(name) and os.path.realpath(parent) == parent
-            if not is_inside_top:
+            is_inside_root = is_normalized_name(name) and os.path.realpath(parent) == parent
+            if not is_inside_root:
                 return None
         try:
             return os.lstat(self._path_of(name))
@@ -205,7 +211,7 @@ class SentFiles:
             return None
 
     def _path_of(self, name: bytes) -> bytes:
-        return self._top + b"/" + name
+        return self._sandbox_root + b"/" + name
 
     def _source_of(self, name: bytes) -> bytes:
         return self._unpack_directory + b"/" + name
@@ -214,25 +220,25 @@ class SentFiles:
 class _OutputDirectories:
     """The subdirectories in which the task has created files. See `SentFiles.overlay` for the arguments."""
 
-    def __init__(self, top: bytes, start: bytes, provided: Collection[bytes]) -> None:
-        self._top = top
+    def __init__(self, sandbox_root: bytes, start: bytes, provided: Collection[bytes]) -> None:
+        self._sandbox_root = sandbox_root
         self._start = start
         self._provided = provided
-        self._has_output = cache(self._look_for_output)
+        self._has_output = cache(self._scan_for_output)
 
     def would_receive(self, name: bytes) -> bool:
         """Whether the nearest existing ancestor of `name` is one of the task's output directories."""
         directory = os.path.dirname(name)
-        while directory and not os.path.isdir(self._top + b"/" + directory):
+        while directory and not os.path.isdir(self._sandbox_root + b"/" + directory):
             directory = os.path.dirname(directory)
         is_subdirectory = bool(directory) and not (self._start + b"/").startswith(directory + b"/")
         return is_subdirectory and self._has_output(directory)
 
-    def _look_for_output(self, directory: bytes) -> bool:
+    def _scan_for_output(self, directory: bytes) -> bool:
         """Whether the task created a file in this directory, or under a subdirectory that it created there."""
         try:
-            with os.scandir(self._top + b"/" + directory) as found:
-                entries = [entry for entry in found if not _is_cache(entry.path)]
+            with os.scandir(self._sandbox_root + b"/" + directory) as scanner:
+                entries = [entry for entry in scanner if not _is_cache(entry.path)]
         except OSError:
             return True
         for entry in entries:
@@ -245,7 +251,7 @@ class _OutputDirectories:
 def _is_cache(path: bytes) -> bool:
     """Whether this is a cache that tools generate automatically. See https://bford.info/cachedir/ for the tag."""
     basename = os.fsdecode(os.path.basename(path))
-    return basename in NO_RESULTS or basename.endswith(".egg-info") or os.path.exists(path + b"/CACHEDIR.TAG")
+    return basename in NON_RESULT_NAMES or basename.endswith(".egg-info") or os.path.exists(path + b"/CACHEDIR.TAG")
 
 
 def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
@@ -258,7 +264,7 @@ def _take_fetched_list(unpacked: str) -> dict[bytes, bool]:
         return {}
     with open(os.open(path, OPEN_REGULAR), "rb") as file:
         os.unlink(path)
-        return {os.fsencode(f"{WORK}/{name}"): is_own for name, is_own in json.load(file).items()}
+        return {os.fsencode(f"{WORK}/{name}"): is_from_this_task for name, is_from_this_task in json.load(file).items()}
 
 
 @contextlib.contextmanager

@@ -17,28 +17,28 @@ from taskd.config import settings
 from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
 from taskd.install.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
 from taskd.install.deploy.fleet import Fleet
-from taskd.install.deploy.inventory import AddedMachine, change_inventory, read_inventory
+from taskd.install.deploy.inventory import AddedMachine, read_inventory, update_inventory
 from taskd.install.deploy.machine import ManagedMachine
 from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed
 from taskd.install.unit_files import ROLES
-from taskd.install.user_service import LIMITS
+from taskd.install.user_service import USER_SERVICE_LIMITATIONS
 from taskd.util.system import paths, socket_group
 from taskd.version import VERSION
 
 JOIN_TIMEOUT_S = 45.0
-TRIAL_TIMEOUT = "60s"
+TEST_TASK_TIMEOUT = "60s"
 CLOCK_OFFSET_S_MAX = 1.0
 _COLUMNS = ("MACHINE", "PROCESSOR", "LIBC", "PYTHON", "SYSTEMD", "SUDO", "CLOCK", "DISK FREE", "PLAN")
 _RESOURCES = {"cpus": "CPU", "gpus": "GPU"}
-_TRUST = (
+_TRUST_PROMPT = (
     'Set task_user = "self" on {names}? Tasks that are submitted on workers can then run there too. '
     "But such a task can read the scheduler key, so anyone with the worker key can then get the scheduler key"
 )
 
 
-class Addition:
+class AddOperation:
     """One run of `taskd node add`. Raises TaskdError if this machine cannot add others.
 
     Args:
@@ -49,12 +49,12 @@ class Addition:
 
     def __init__(self, fleet: Fleet, roles: Sequence[str], join: Sequence[str]) -> None:
         self._fleet = fleet
-        self._local_machine = here = fleet.here
+        self._local_machine = local_machine = fleet.local_machine
         self._console = fleet.console
         self._roles = roles
         self._join_addresses = join
         try:
-            self._nodes = list_nodes(here)
+            self._nodes = list_nodes(local_machine)
         except MachineFailed as error:
             advice = "To start a cluster on this machine: taskd install --role scheduler,worker --now"
             if error.details.get("exit_code") != NO_DAEMON_EXIT_CODE:
@@ -63,15 +63,15 @@ class Addition:
         leader = next((node for node in self._nodes if node["is_leader"]), None)
         if leader is not None and leader["version"] != VERSION:
             raise ConfigError(f"the cluster runs taskd {leader['version']}: first run `taskd node upgrade`")
-        if connected_node(self._nodes, here.node_name, "scheduler") is None and not join:
+        if connected_node(self._nodes, local_machine.node_name, "scheduler") is None and not join:
             raise ConfigError("no scheduler runs on this machine: run the command on one that has a scheduler")
         self._program = Program()
-        self._settings = _settings_of(here)
+        self._settings = _read_local_settings(local_machine)
         self._keys: dict[str, str] = {}  # by role
         self._trusting_machines: list[ManagedMachine] = []  # the machines that get task_user = "self"
         self._bundles: dict[ManagedMachine, str] = {}  # see `ManagedMachine.bundle_for`
         self._installed: set[ManagedMachine] = set()
-        self._added_before = read_inventory()
+        self._inventory = read_inventory()
 
     def run(self, destinations: Sequence[str], *, avoids_sudo: bool) -> None:
         """Survey the machines, show the plan, install taskd on each, and verify that it works.
@@ -82,27 +82,27 @@ class Addition:
         fleet.connect(destinations, avoids_sudo=avoids_sudo)
         surveyed = list(fleet.machines)
         names = Counter(machine.node_name for machine in (self._local_machine, *surveyed))
-        names.update(it.name for destination, it in self._added_before.items() if destination not in destinations)
-        fleet.each(lambda machine: self._check_and_plan(machine, names))
+        names.update(it.name for destination, it in self._inventory.items() if destination not in destinations)
+        fleet.run_on_each(lambda machine: self._check_and_plan(machine, names))
         if surveyed:
-            self._console.table(_COLUMNS, map(self._row, surveyed))
+            self._console.table(_COLUMNS, map(self._plan_row, surveyed))
         fleet.assemble_bundles(self._program, self._bundles)
         if not fleet.machines:
             return
-        self._ask_about_trust()
+        self._prompt_for_trust()
         for role in {self._key_role(machine) for machine in fleet.machines}:
             self._keys[role] = self._local_machine.taskd("key", "show", "--role", role)
         # Record each machine before it gets the key, so that a key rotation cannot miss it.
-        change_inventory(
+        update_inventory(
             {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
         )
         started = list(fleet.machines)
-        fleet.each(self._install)
+        fleet.run_on_each(self._install)
         self._nodes = wait_for_nodes(self._local_machine, self._have_all_joined, JOIN_TIMEOUT_S)
-        fleet.each(self._verify)
-        self._undo([machine for machine in started if machine not in fleet.machines])
+        fleet.run_on_each(self._verify)
+        self._roll_back([machine for machine in started if machine not in fleet.machines])
         if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
-            self._console.say(f"without sudo on {', '.join(without_sudo)}: {LIMITS}")
+            self._console.info(f"without sudo on {', '.join(without_sudo)}: {USER_SERVICE_LIMITATIONS}")
         self._advise_on_colleagues()
 
     def _advise_on_colleagues(self) -> None:
@@ -113,8 +113,8 @@ class Addition:
         shared = [machine.label for machine in self._fleet.machines if machine.scope == "system"]
         colleagues = [user for user in socket_group.members() if user != getpass.getuser()]
         if shared and colleagues:
-            command = socket_group.command_to_add(colleagues)
-            self._console.say(f"to let your colleagues submit on {', '.join(shared)} too, run there: {command}")
+            command = socket_group.add_to_group_command(colleagues)
+            self._console.info(f"to let your colleagues submit on {', '.join(shared)} too, run there: {command}")
 
     # -- Planning ------------------------------------------------------------------------------------------------------
 
@@ -133,13 +133,13 @@ class Addition:
         for role in set(machine.roles) - set(self._roles):
             advice = f"To remove it, run there: taskd uninstall --role {role}"
             self._console.warn(f"{machine.label} keeps its {role}. {advice}")
-        machine.check_fit(self._program)
+        machine.check_compatible(self._program)
         self._bundles[machine] = machine.bundle_for(self._program)
 
-    def _row(self, machine: ManagedMachine) -> list[str]:
+    def _plan_row(self, machine: ManagedMachine) -> list[str]:
         """Return the machine's row in the plan table; see _COLUMNS."""
         facts = machine.facts
-        is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
+        is_clock_ok = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
         plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
         if self._bundles.get(machine):
             plan += " from a bundle"
@@ -150,41 +150,41 @@ class Addition:
             PYTHON_VERSION if machine.python else "-",
             str(facts.systemd or "-"),
             facts.sudo,
-            "ok" if is_clock_right else f"{facts.clock_offset_s:+.0f}s",
+            "ok" if is_clock_ok else f"{facts.clock_offset_s:+.0f}s",
             f"{machine.free_bytes / 2**30:.1f}GiB",
             plan if machine in self._fleet.machines else "nothing: see below",
         ]
 
-    def _ask_about_trust(self) -> None:
+    def _prompt_for_trust(self) -> None:
         """Ask whether machines with both roles in a user service may run tasks that were submitted on workers.
 
         Tasks there can read the scheduler key, so by default such a worker rejects them. If the user agrees, these
         machines get `task_user = "self"`. That includes this machine when the first other machine is added.
         """
-        here = self._local_machine
+        local_machine = self._local_machine
         machines = [machine for machine in self._fleet.machines if self._gets_both_roles(machine)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1
-        if is_first_time and "worker" in here.roles and not self._settings["worker.task_user"]:
-            machines.insert(0, here)
+        if is_first_time and "worker" in local_machine.roles and not self._settings["worker.task_user"]:
+            machines.insert(0, local_machine)
         machines = [machine for machine in machines if machine.scope == "user"]
         if not machines:
             return
         names = ", ".join(machine.label for machine in machines)
-        if not (self._console.is_interactive and self._console.confirm(_TRUST.format(names=names))):
-            self._console.say(
+        if not (self._console.is_interactive and self._console.confirm(_TRUST_PROMPT.format(names=names))):
+            self._console.info(
                 f"to protect the cluster key, {names} will not run tasks that are submitted on other workers"
             )
             return
         self._trusting_machines = machines
-        if here in machines:
-            here.install(here.program, ["worker"], "--task-user=self", "--now")
+        if local_machine in machines:
+            local_machine.install(local_machine.program, ["worker"], "--task-user=self", "--now")
 
     def _gets_both_roles(self, machine: ManagedMachine) -> bool:
         """Whether this run makes a machine both a scheduler and a worker."""
         both = list(ROLES)
-        return self._roles_of(machine) == both and machine.roles != both
+        return self._final_roles(machine) == both and machine.roles != both
 
-    def _roles_of(self, machine: ManagedMachine) -> list[str]:
+    def _final_roles(self, machine: ManagedMachine) -> list[str]:
         """Return the roles that a machine will have: the requested ones plus those that it already has."""
         return [role for role in ROLES if role in self._roles or role in machine.roles]
 
@@ -193,8 +193,8 @@ class Addition:
 
         The roles that the machine reports are not trusted, because a task there could forge them.
         """
-        before = self._added_before.get(machine.label)
-        was_scheduler = before is not None and before.is_scheduler
+        previous = self._inventory.get(machine.label)
+        was_scheduler = previous is not None and previous.is_scheduler
         if was_scheduler or "scheduler" in self._roles:
             return "scheduler"
         return "worker"
@@ -204,7 +204,7 @@ class Addition:
 
         These are our IP address, preceded by our host name if that machine resolves it to a non-loopback address.
         """
-        hosts = [_own_address(machine.facts.connection)]
+        hosts = [_local_address(machine.facts.connection)]
         with suppress(ValueError):
             if not ipaddress.ip_address(machine.facts.caller_address).is_loopback:
                 hosts.insert(0, socket.gethostname())
@@ -222,18 +222,18 @@ class Addition:
             options.append(f"--cluster={self._settings['node.cluster']}")
         if machine in self._trusting_machines:
             options.append("--task-user=self")
-        command = machine.provide(self._program)
+        command = machine.ensure_program(self._program)
         key = self._keys[self._key_role(machine)]
-        machine.install(command, self._roles_of(machine), *options, "--key-from-stdin", "--now", stdin=key)
+        machine.install(command, self._final_roles(machine), *options, "--key-from-stdin", "--now", stdin=key)
         self._installed.add(machine)
 
     def _have_all_joined(self, nodes: list[Node]) -> bool:
         machines = self._fleet.machines
-        return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._roles_of(it))
+        return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._final_roles(it))
 
     def _verify(self, machine: ManagedMachine) -> None:
         """Check that a machine has joined, run a test task if its worker is idle, and report it as ready."""
-        nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
+        nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._final_roles(machine)}
         if not all(nodes.values()):
             addresses = " or ".join(self._join_addresses or self._addresses_for(machine))
             raise MachineFailed(
@@ -242,31 +242,31 @@ class Addition:
             )
         parts = []
         if (worker := nodes.get("worker")) is not None:
-            parts += [_amount_text(worker["capacity"].get(name, 0), what) for name, what in _RESOURCES.items()]
+            parts += [_amount_text(worker["capacity"].get(name, 0), noun) for name, noun in _RESOURCES.items()]
             if worker["state"] != "up" or worker["running"]:
                 parts.append(f"no task was tried, because it is {'busy' if worker['state'] == 'up' else 'drained'}")
             else:
-                self._run_trial_task(machine)
+                self._run_test_task(machine)
         if "scheduler" in nodes:
             parts.append("a scheduler")
-        self._console.say(f"{machine.label} ready: {', '.join(filter(None, parts))}")
+        self._console.info(f"{machine.label} ready: {', '.join(filter(None, parts))}")
         if abs(offset_s := machine.facts.clock_offset_s) > CLOCK_OFFSET_S_MAX:
             self._console.warn(f"{machine.label}: its clock is off by {offset_s:+.0f} s: sudo timedatectl set-ntp true")
 
-    def _run_trial_task(self, machine: ManagedMachine) -> None:
+    def _run_test_task(self, machine: ManagedMachine) -> None:
         """Run `true` as a task on this machine. Raises MachineFailed, with the tail of the machine's log."""
-        limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
-        where = f"--constraint=node={machine.node_name}"
+        limits = (f"--deadline={TEST_TASK_TIMEOUT}", f"--timeout={TEST_TASK_TIMEOUT}")
+        constraint = f"--constraint=node={machine.node_name}"
         try:
-            self._local_machine.taskd("run", "--name=taskd node add", where, *limits, "--", "true")
+            self._local_machine.taskd("run", "--name=taskd node add", constraint, *limits, "--", "true")
         except MachineFailed as error:
             raise MachineFailed(f"{error.message}\n{machine.last_log_lines()}".strip()) from None
 
-    def _undo(self, machines: list[ManagedMachine]) -> None:
+    def _roll_back(self, machines: list[ManagedMachine]) -> None:
         """Remove what this run installed on machines that failed. Their preexisting service and data remain."""
-        undone: set[str] = set()
+        rolled_back: set[str] = set()
 
-        def undo(machine: ManagedMachine) -> None:
+        def roll_back(machine: ManagedMachine) -> None:
             """Remove the new service or the unused taskd installation from one machine, unless it may be in use."""
             is_connected = any(connected_node(self._nodes, machine.node_name, role) for role in ROLES)
             # No nodes means that the cluster did not respond, so assume that the machine joined.
@@ -274,30 +274,30 @@ class Addition:
             had_service = bool(machine.roles)
             if machine in self._installed and (had_service or has_joined):
                 return  # Its worker may be running tasks, and its scheduler may hold the only replica of some.
-            if had_service and machine.label in self._added_before:
+            if had_service and machine.label in self._inventory:
                 return
             if machine.program and not had_service:
                 purge = [] if machine.facts.has_data else ["--purge"]
                 machine.taskd("uninstall", "--role", ",".join(ROLES), *purge)
             elif self._program.name not in ManagedMachine(machine.shell).facts.program:
-                machine.run(shlex.join(["rm", "-rf", f"{machine.programs}/{self._program.name}"]))
-            undone.add(machine.label)
+                machine.run(shlex.join(["rm", "-rf", f"{machine.programs_directory}/{self._program.name}"]))
+            rolled_back.add(machine.label)
 
-        self._fleet.each(undo, machines)
-        change_inventory({}, undone)
+        self._fleet.run_on_each(roll_back, machines)
+        update_inventory({}, rolled_back)
 
 
-def _settings_of(here: ManagedMachine) -> dict[str, Any]:
+def _read_local_settings(local_machine: ManagedMachine) -> dict[str, Any]:
     """Return this machine's settings by `section.key`. The system service's may be readable only by root."""
-    if here.scope == "system":
-        found: dict[str, Any] = json.loads(here.taskd("config", "show", "--json"))
-        return found
-    path = Path(paths.places().config, paths.CONFIG_NAME)
+    if local_machine.scope == "system":
+        values: dict[str, Any] = json.loads(local_machine.taskd("config", "show", "--json"))
+        return values
+    path = Path(paths.base_directories().config, paths.CONFIG_NAME)
     config = settings.load(path if path.exists() else None, {})
     return {key: settings.value_of(config, key) for key in settings.SETTINGS}
 
 
-def _own_address(ssh_connection: str) -> str:
+def _local_address(ssh_connection: str) -> str:
     """Return our IP address on the route to a machine, given its SSH_CONNECTION variable, or "" if unknown.
 
     The client address in that variable is not used, because it may belong to a jump host.
@@ -310,9 +310,9 @@ def _own_address(ssh_connection: str) -> str:
     return ""
 
 
-def _amount_text(amount: float, what: str) -> str:
+def _amount_text(amount: float, noun: str) -> str:
     """Format an amount with its singular or plural noun. Empty for 0."""
     if not amount:
         return ""
-    noun = what if amount == 1 else f"{what}s"
-    return f"{amount:g} {noun}"
+    unit = noun if amount == 1 else f"{noun}s"
+    return f"{amount:g} {unit}"

@@ -16,14 +16,14 @@ from taskd.install.deploy.shell import STEP_TIMEOUT_S, MachineFailed
 from taskd.util.system.programs import BUNDLED_PYTHON
 from taskd.util.system.uv_program import find_uv, uv_variables
 
-PROCESSORS = ("x86_64", "aarch64")  # All dependencies have wheels for these.
+ARCHITECTURES = ("x86_64", "aarch64")  # All dependencies have wheels for these.
 GLIBC_MIN = "2.28"
 SIZE_BYTES = 400 << 20  # An upper estimate, because the disks are checked before a bundle is assembled.
 SITE_PACKAGES = f"lib/python{PYTHON_VERSION}/site-packages"
 _ERROR_LINES_MAX = 4
 
 
-def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, Path]:
+def assemble_bundle(directory: Path, architecture: str, pins: Sequence[str]) -> dict[str, Path]:
     """Download a bundle into an empty directory, and return its files and directories by their name in the bundle.
 
     Args:
@@ -34,13 +34,13 @@ def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, 
     Raises:
         MachineFailed: uv cannot download the Python or a wheel.
     """
-    python = _own_python(processor) or _download_python(directory / "pythons", processor)
+    python = _running_python(architecture) or _download_python(directory / "pythons", architecture)
     packages = directory / "packages"
-    platform = f"{processor}-manylinux_{GLIBC_MIN.replace('.', '_')}"
+    platform = f"{architecture}-manylinux_{GLIBC_MIN.replace('.', '_')}"
     options = ["--python", sys.executable, "--python-platform", platform, "--only-binary", ":all:", "--no-deps"]
     _run_uv(
         ["pip", "install", *options, "--link-mode", "copy", "--target", str(packages), *pins],
-        f"the packages of taskd for {processor}",
+        f"the packages of taskd for {architecture}",
         "[[index]]",
     )
     installed = {
@@ -49,37 +49,44 @@ def assemble(directory: Path, processor: str, pins: Sequence[str]) -> dict[str, 
     return {BUNDLED_PYTHON: python, "bin/uv": packages / "bin/uv", **installed}
 
 
-def _uv_python_name(processor: str, version: str) -> str:
+def _uv_python_name(architecture: str, version: str) -> str:
     """Return uv's name for a Python build, which is also its directory name."""
-    return f"cpython-{version}-linux-{processor}-gnu"
+    return f"cpython-{version}-linux-{architecture}-gnu"
 
 
-def _own_python(processor: str) -> Path | None:
+def _running_python(architecture: str) -> Path | None:
     """Return the running Python's directory if it can go into a bundle for this architecture, else None.
 
     Only a standalone build can: one that uv downloaded, or one that came in a bundle.
     """
     directory = Path(sys.base_prefix).resolve()
-    is_bundled = directory == Path(sys.prefix, BUNDLED_PYTHON).resolve() and processor == os.uname().machine
-    return directory if is_bundled or directory.match(_uv_python_name(processor, f"{PYTHON_VERSION}.*")) else None
+    is_bundled = directory == Path(sys.prefix, BUNDLED_PYTHON).resolve() and architecture == os.uname().machine
+    return directory if is_bundled or directory.match(_uv_python_name(architecture, f"{PYTHON_VERSION}.*")) else None
 
 
-def _download_python(directory: Path, processor: str) -> Path:
+def _download_python(directory: Path, architecture: str) -> Path:
     _run_uv(
-        ["python", "install", "--no-bin", "--install-dir", str(directory), _uv_python_name(processor, PYTHON_VERSION)],
-        f"Python {PYTHON_VERSION} for {processor}",
+        [
+            "python",
+            "install",
+            "--no-bin",
+            "--install-dir",
+            str(directory),
+            _uv_python_name(architecture, PYTHON_VERSION),
+        ],
+        f"Python {PYTHON_VERSION} for {architecture}",
         "python-install-mirror",
     )
-    return next(directory.glob(_uv_python_name(processor, f"{PYTHON_VERSION}.*")))
+    return next(directory.glob(_uv_python_name(architecture, f"{PYTHON_VERSION}.*")))
 
 
-def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
+def _run_uv(arguments: Sequence[str], description: str, setting: str) -> None:
     """Run uv to download something. Raises MachineFailed, advising to configure a mirror in uv's `setting`.
 
     uv runs in /, because it reads settings from all parent directories, where another user could have planted some.
     """
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [find_uv(), "--quiet", *arguments],
             cwd="/",
             env={**uv_variables(), **os.environ},
@@ -90,12 +97,12 @@ def _run_uv(arguments: Sequence[str], what: str, setting: str) -> None:
             timeout=STEP_TIMEOUT_S,
             check=False,
         )
-        cause = (done.stderr or f"its exit code is {done.returncode}") if done.returncode else ""
+        cause = (process.stderr or f"its exit code is {process.returncode}") if process.returncode else ""
     except (OSError, subprocess.TimeoutExpired) as error:
         cause = str(error)
     if cause:
         text = (
-            f"it needs {what}, which uv cannot download on this machine. "
+            f"it needs {description}, which uv cannot download on this machine. "
             f"Connect it to the internet, or configure a mirror with `{setting}` in /etc/uv/uv.toml"
         )
         raise MachineFailed("\n".join([text, *cause.strip().splitlines()[:_ERROR_LINES_MAX]]))

@@ -15,9 +15,9 @@ POLL_S = 0.5
 Node = dict[str, Any]
 
 
-def list_nodes(here: ManagedMachine) -> list[Node]:
+def list_nodes(local_machine: ManagedMachine) -> list[Node]:
     """Return all nodes known to the cluster. Raises MachineFailed."""
-    return [json.loads(line) for line in here.taskd("node", "list", "--json").splitlines()]
+    return [json.loads(line) for line in local_machine.taskd("node", "list", "--json").splitlines()]
 
 
 def is_connected(node: Node) -> bool:
@@ -31,14 +31,16 @@ def connected_node(nodes: list[Node], name: str, role: str) -> Node | None:
     return None
 
 
-def wait_for_nodes(here: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float) -> list[Node]:
+def wait_for_nodes(
+    local_machine: ManagedMachine, is_done: Callable[[list[Node]], bool], timeout_s: float
+) -> list[Node]:
     """Poll the nodes until they satisfy `is_done` or the timeout expires. The list is empty while there is no
     leader.
     """
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            nodes = list_nodes(here)
+            nodes = list_nodes(local_machine)
         except MachineFailed:
             nodes = []
         if is_done(nodes) or time.monotonic() > deadline:

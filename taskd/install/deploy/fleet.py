@@ -16,7 +16,7 @@ from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed, MachineShell, Unreachable
 
-AT_ONCE = 16
+CONCURRENCY_MAX = 16
 
 Item = TypeVar("Item")
 
@@ -28,15 +28,15 @@ class Console(Protocol):
     def is_interactive(self) -> bool:
         """Whether the user can answer prompts."""
 
-    def say(self, line: str) -> None: ...
+    def info(self, line: str) -> None: ...
 
     def warn(self, line: str) -> None: ...
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
 
-    def confirm(self, question: str) -> bool: ...
+    def confirm(self, prompt: str) -> bool: ...
 
-    def ask_password(self, question: str) -> str: ...
+    def prompt_password(self, prompt: str) -> str: ...
 
 
 class Fleet:
@@ -54,25 +54,25 @@ class Fleet:
         self.failures: dict[str, MachineFailed] = {}
         self._control_directory = control_directory
         self._shells: list[MachineShell] = []
-        self.here = ManagedMachine(MachineShell(), avoids_sudo=True)
-        if _needs_password(self.here):
-            self._ask_password([self.here])
-            self.here.run("true")  # Raises MachineFailed if sudo rejects the password.
+        self.local_machine = ManagedMachine(MachineShell(), avoids_sudo=True)
+        if _needs_password(self.local_machine):
+            self._prompt_password([self.local_machine])
+            self.local_machine.run("true")  # Raises MachineFailed if sudo rejects the password.
 
     def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
         """Log in to machines and survey them in parallel. Each ends up in `machines` or in `failures`.
 
         Logins that need user input are then retried one at a time. Raises ConfigError.
         """
-        shells = {name: MachineShell(_checked_destination(name), self._control_directory) for name in destinations}
+        shells = {name: MachineShell(_validate_destination(name), self._control_directory) for name in destinations}
         self._shells += shells.values()
         scopes = {name: added.scope for name, added in read_inventory().items()}
-        found: dict[str, ManagedMachine] = {}
+        surveyed: dict[str, ManagedMachine] = {}
 
         def survey_machine(name: str) -> None:
-            found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo, added_scope=scopes.get(name))
+            surveyed[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo, added_scope=scopes.get(name))
 
-        errors = in_parallel(list(shells), survey_machine)
+        errors = run_in_parallel(list(shells), survey_machine)
         for name, shell in shells.items():
             try:
                 if (error := errors.get(name)) is not None:
@@ -80,16 +80,18 @@ class Fleet:
                         raise error
                     shell.log_in()
                     survey_machine(name)
-                self.machines.append(found[name])
+                self.machines.append(surveyed[name])
             except MachineFailed as failure:
                 self.failures[name] = failure
-        self._get_sudo([machine for machine in self.machines if _needs_password(machine)])
+        self._acquire_sudo([machine for machine in self.machines if _needs_password(machine)])
 
-    def each(self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None) -> None:
+    def run_on_each(
+        self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None
+    ) -> None:
         """Run a step on these machines (default: all remote ones). A machine where it fails is excluded from
         then on.
         """
-        for machine, error in in_parallel(list(self.machines if machines is None else machines), step).items():
+        for machine, error in run_in_parallel(list(self.machines if machines is None else machines), step).items():
             self.failures.setdefault(machine.label, error)
             if machine in self.machines:
                 self.machines.remove(machine)
@@ -99,44 +101,44 @@ class Fleet:
 
         `bundles` maps each machine to its architecture, or to "" if it needs no bundle. `program` caches the archives.
         """
-        for processor in sorted(set(filter(None, bundles.values()))):
-            machines = [machine for machine, wanted in bundles.items() if wanted == processor]
-            self.console.say(f"assembling the bundle for {processor}: Python {PYTHON_VERSION} and taskd's packages")
-            self.each(lambda machine: program.archive(bundles[machine]), machines)
+        for architecture in sorted(set(filter(None, bundles.values()))):
+            machines = [machine for machine, required in bundles.items() if required == architecture]
+            self.console.info(f"assembling the bundle for {architecture}: Python {PYTHON_VERSION} and taskd's packages")
+            self.run_on_each(lambda machine: program.archive(bundles[machine]), machines)
 
     def report_failures(self) -> None:
         for label, error in self.failures.items():
             self.console.warn(f"{label} failed: {error.message}")
 
     def close(self) -> None:
-        in_parallel(self._shells, MachineShell.close)
+        run_in_parallel(self._shells, MachineShell.close)
 
-    def _get_sudo(self, machines: list[ManagedMachine]) -> None:
+    def _acquire_sudo(self, machines: list[ManagedMachine]) -> None:
         """Prompt for one sudo password for all these machines, and then separately for each machine that rejects it."""
         if not self.console.is_interactive:  # Without a terminal, `_prompt_password` fails each machine with advice.
-            self.each(lambda machine: self._ask_password([machine]), machines)
+            self.run_on_each(lambda machine: self._prompt_password([machine]), machines)
             return
-        refusing = machines
+        rejecting = machines
         if len(machines) > 1:
-            self._ask_password(machines)
-            refusing = list(in_parallel(machines, lambda machine: machine.run("true")))
-        for machine in refusing:
-            self._ask_password([machine])
-        self.each(lambda machine: machine.run("true"), refusing)
+            self._prompt_password(machines)
+            rejecting = list(run_in_parallel(machines, lambda machine: machine.run("true")))
+        for machine in rejecting:
+            self._prompt_password([machine])
+        self.run_on_each(lambda machine: machine.run("true"), rejecting)
 
-    def _ask_password(self, machines: list[ManagedMachine]) -> None:
+    def _prompt_password(self, machines: list[ManagedMachine]) -> None:
         """Prompt for one sudo password, listing the machines that get it. Raises MachineFailed without a terminal."""
         names = ", ".join(machine.label for machine in machines)
         if not self.console.is_interactive:
             advice = "run the command in a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
             raise MachineFailed(f"sudo needs a password on {names}: {advice}")
-        password = self.console.ask_password(f"Password for sudo on {names}")
+        password = self.console.prompt_password(f"Password for sudo on {names}")
         for machine in machines:
             machine.shell.sudo_password = password
 
 
 @contextmanager
-def opened_fleet(console: Console) -> Iterator[Fleet]:
+def open_fleet(console: Console) -> Iterator[Fleet]:
     """Yield a Fleet whose ssh connections are closed on exit.
 
     Raises MachineFailed if this machine's service needs sudo and sudo is not available.
@@ -149,7 +151,7 @@ def opened_fleet(console: Console) -> Iterator[Fleet]:
             fleet.close()
 
 
-def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
+def run_in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
     """Run a step for all items, and return the failures."""
 
     def attempt(item: Item) -> MachineFailed | None:
@@ -160,12 +162,12 @@ def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item,
         return None
 
     # Unlike a ThreadPoolExecutor's threads, these do not delay exit after Ctrl-C.
-    with ThreadPool(max(1, min(AT_ONCE, len(items)))) as pool:
+    with ThreadPool(max(1, min(CONCURRENCY_MAX, len(items)))) as pool:
         errors = pool.map(attempt, items, chunksize=1)
     return {item: error for item, error in zip(items, errors, strict=True) if error is not None}
 
 
-def _checked_destination(destination: str) -> str:
+def _validate_destination(destination: str) -> str:
     is_one_word = destination != "" and destination.isprintable() and " " not in destination
     if not is_one_word or destination.startswith("-"):  # ssh would read that as an option.
         raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")

@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from taskd.util.formats.limits import HANDLER_ENTRY_POINTS
 
 
-def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[str]) -> list[str]:
+def modules_missing_from_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[str]) -> list[str]:
     """Return the top-level modules that handlers can import in this environment, but not in a copied installation.
 
     Args:
@@ -27,8 +27,8 @@ def lost_in_copy(modules: Iterable[str], path: Sequence[str], copied: Iterable[s
         copied: The top-level module names in the copied installation.
     """
     installed = [entry_point.module for entry_point in importlib.metadata.entry_points(group=HANDLER_ENTRY_POINTS)]
-    lacking = _imported_from_elsewhere([*modules, *installed], path) - {*copied, *sys.stdlib_module_names, "__main__"}
-    return sorted(name for name in lacking if importlib.util.find_spec(name) is not None)
+    missing = _external_imports([*modules, *installed], path) - {*copied, *sys.stdlib_module_names, "__main__"}
+    return sorted(name for name in missing if importlib.util.find_spec(name) is not None)
 
 
 def requirements_of(modules: Iterable[str]) -> list[str]:
@@ -49,9 +49,9 @@ def _requirement(name: str) -> str:
     return unquote(url.removeprefix("file://")) if url.startswith("file://") else f"{name}=={distribution.version}"
 
 
-def _imported_from_elsewhere(modules: list[str], path: Sequence[str]) -> set[str]:
+def _external_imports(modules: list[str], path: Sequence[str]) -> set[str]:
     """Follow imports through the files in `path`, and return the top-level names that are not found there."""
-    elsewhere = set()
+    external = set()
     seen = set()
     while modules:
         module = modules.pop()
@@ -65,8 +65,8 @@ def _imported_from_elsewhere(modules: list[str], path: Sequence[str]) -> set[str
         if (file := next(filter(_is_readable_file, files), None)) is not None:
             modules += _imports_of(file, module if file.name == "__init__.py" else package)
         elif not package:
-            elsewhere.add(module)
-    return elsewhere
+            external.add(module)
+    return external
 
 
 def _is_readable_file(path: Path) -> bool:
@@ -86,8 +86,8 @@ def _imports_of(file: Path, package: str) -> Iterator[str]:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            above = package.rsplit(".", node.level - 1)[0] if node.level else ""
-            yield from (".".join(filter(None, (above, node.module, alias.name))) for alias in node.names)
+            base_package = package.rsplit(".", node.level - 1)[0] if node.level else ""
+            yield from (".".join(filter(None, (base_package, node.module, alias.name))) for alias in node.names)
 
 
 def _nodes_that_may_run(tree: ast.AST) -> Iterator[ast.AST]:

@@ -43,7 +43,7 @@ def read_inventory() -> dict[str, AddedMachine]:
         raise ConfigError(f"{inventory_path()} is damaged ({error}): delete it, and add the machines again") from None
 
 
-def change_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:
+def update_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:
     """Add or replace the `added` machines in the file, and drop the `removed` destinations. Raises ConfigError."""
     kept = {destination: it for destination, it in read_inventory().items() if destination not in removed}
     save_private(inventory_path(), msgspec.json.format(msgspec.json.encode({**kept, **added})).decode(), force=True)

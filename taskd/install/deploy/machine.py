@@ -11,23 +11,23 @@ import sys
 from collections.abc import Iterable, Sequence
 
 from taskd.install.deploy.inventory import inventory_path
-from taskd.install.deploy.machine_facts import Scope, survey
+from taskd.install.deploy.machine_facts import Scope, collect_facts
 from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import STEP_TIMEOUT_S, MachineFailed, MachineShell
-from taskd.install.program_copies import SYSTEM_PROGRAMS
-from taskd.install.unit_files import unit, user_unit
+from taskd.install.installations import SYSTEM_PROGRAMS
+from taskd.install.unit_files import system_unit, user_unit
 from taskd.util.formats.sizes import format_size
-from taskd.util.system.subprograms import own_command
+from taskd.util.system.subprograms import taskd_command
 from taskd.version import VERSION
 
 SYSTEMD_MIN = 247
 FREE_BYTES_MIN = 300 << 20  # in addition to the program: for its bytecode, and for a daemon to start
 # In /var/tmp, another user could have planted a program under our name.
-_OWN_DIRECTORY = """
+_CHECK_DIRECTORY_OWNER = """
 mkdir -m 700 "$directory" 2>/dev/null
 if [ -L "$directory" ] || [ ! -O "$directory" ]; then echo "$directory belongs to another user" >&2; exit 1; fi
 """
-_IN_SESSION = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; '
+_SESSION_PREFIX = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; '
 
 
 class ManagedMachine:
@@ -45,7 +45,7 @@ class ManagedMachine:
     def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
         """Survey the machine, and work out which kind of service it has or gets, and how taskd is started there."""
         self.shell = shell
-        self.facts = facts = survey(shell)
+        self.facts = facts = collect_facts(shell)
         self.roles = facts.roles.split()
         may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
         self.scope: Scope = added_scope or ("system" if may_sudo else "user")
@@ -59,7 +59,7 @@ class ManagedMachine:
         if avoids_sudo and shell.destination and self.scope == "system":
             raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system service")
         try:
-            self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
+            self.program = shlex.split(facts.program) or ([] if shell.destination else taskd_command())
         except ValueError as error:
             raise MachineFailed(f"the command in its unit cannot be read: {error}") from None
 
@@ -73,7 +73,7 @@ class ManagedMachine:
         return self.facts.name or self.facts.host
 
     @property
-    def programs(self) -> str:
+    def programs_directory(self) -> str:
         """The directory that holds the managed installations."""
         return str(SYSTEM_PROGRAMS) if self.scope == "system" else f"{self.facts.user_directory}/programs"
 
@@ -94,77 +94,81 @@ class ManagedMachine:
         return 1024 * (self.facts.system_free_kib if self.scope == "system" else self.facts.user_free_kib)
 
     @property
-    def has_own_program(self) -> bool:
+    def has_preexisting_installation(self) -> bool:
         """Whether its service runs an unmanaged taskd, such as the Debian package. That is never replaced."""
-        return bool(self.facts.program) and not self.program[0].startswith(f"{self.programs}/")
+        return bool(self.facts.program) and not self.program[0].startswith(f"{self.programs_directory}/")
 
-    def runs(self, program: Program) -> bool:
+    def is_running_program(self, program: Program) -> bool:
         """Whether all its daemons are running from a managed installation of this program."""
         commands = {"scheduler": self.facts.scheduler_command, "worker": self.facts.worker_command}
-        return all(f"{self.programs}/{program.name}/" in commands[role] for role in self.roles)
+        return all(f"{self.programs_directory}/{program.name}/" in commands[role] for role in self.roles)
 
     def check_installed(self) -> None:
         """Raise MachineFailed if the machine has no service."""
         if not self.roles:
             raise MachineFailed(f"taskd is not installed there: run `taskd node add {self.label}`, or `node remove`")
 
-    def check_fit(self, program: Program) -> None:
+    def check_compatible(self, program: Program) -> None:
         """Raise MachineFailed if the program cannot be installed as this machine's service."""
         facts = self.facts
         if facts.system != "Linux":
             raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
         if facts.systemd < SYSTEMD_MIN:
             raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there manually")
-        if self.has_own_program:
+        if self.has_preexisting_installation:
             version = self.shell.run(f"{shlex.join(self.program)} --version").split()[-1]
             if version != VERSION:
                 raise MachineFailed(
                     f"it has taskd {version} from a package or from pip: install {VERSION} there in the same way"
                 )
         else:
-            self.check_room_for(program)
+            self.check_disk_space(program)
 
     def bundle_for(self, program: Program) -> str:
         """Return the architecture of the bundle that the machine needs, or "" if it needs none. Raises
         MachineFailed.
         """
-        return "" if self.has_own_program or self._has_copy(program) else program.bundle_for(self.facts, self.python)
+        return (
+            ""
+            if self.has_preexisting_installation or self._has_installation(program)
+            else program.bundle_for(self.facts, self.python)
+        )
 
-    def check_room_for(self, program: Program) -> None:
+    def check_disk_space(self, program: Program) -> None:
         """Raise MachineFailed if an installation of the program would not fit on the disk, or would not run."""
-        if self._has_copy(program):
+        if self._has_installation(program):
             return
         needed = program.size_bytes(program.bundle_for(self.facts, self.python)) + FREE_BYTES_MIN
         if self.free_bytes < needed:
-            raise MachineFailed(f"its disk is full: {self.programs} needs {format_size(needed >> 20 << 20)}")
+            raise MachineFailed(f"its disk is full: {self.programs_directory} needs {format_size(needed >> 20 << 20)}")
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
 
     def command_of(self, program: Program) -> str:
         """Return the path of the executable in the program's managed installation."""
-        return f"{self.programs}/{program.name}/taskd"
+        return f"{self.programs_directory}/{program.name}/taskd"
 
-    def copy(self, program: Program) -> str:
+    def copy_program(self, program: Program) -> str:
         """Copy the program to the machine unless it is already there, and return the path of its executable."""
-        if not self._has_copy(program):
-            processor = program.bundle_for(self.facts, self.python)
-            script = program.unpack_script(self.programs, self.python, is_bundle=bool(processor))
-            self.run(script, program.archive(processor))
+        if not self._has_installation(program):
+            architecture = program.bundle_for(self.facts, self.python)
+            script = program.unpack_script(self.programs_directory, self.python, is_bundle=bool(architecture))
+            self.run(script, program.archive(architecture))
         return self.command_of(program)
 
-    def provide(self, program: Program) -> list[str]:
+    def ensure_program(self, program: Program) -> list[str]:
         """Copy taskd to the machine unless it has a preexisting installation, and return the command that starts it."""
-        return self.program if self.has_own_program else [self.copy(program)]
+        return self.program if self.has_preexisting_installation else [self.copy_program(program)]
 
     def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:
         """Run `taskd install` using the taskd that `command` starts."""
         self.program = command
-        own_path = ["--program", command[0]] if len(command) == 1 else []
-        self.taskd("install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
+        program_option = ["--program", command[0]] if len(command) == 1 else []
+        self.taskd("install", "--role", ",".join(roles), *program_option, *options, stdin=stdin)
 
-    def taskd(self, *words: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
+    def taskd(self, *arguments: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
         """Run a taskd command as the service's owner, and return its output."""
-        return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode(), timeout_s)
+        return self.run(f"exec {shlex.join([*self.program, *arguments])}", stdin.encode(), timeout_s)
 
     def systemctl(self, verb: str, roles: Sequence[str]) -> None:
         if roles:
@@ -179,15 +183,15 @@ class ManagedMachine:
     def run(self, script: str, stdin: bytes = b"", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
         """Run a script as the owner of the service."""
         if self.scope == "user":
-            return self.shell.run(_IN_SESSION + script, stdin, timeout_s=timeout_s)
+            return self.shell.run(_SESSION_PREFIX + script, stdin, timeout_s=timeout_s)
         return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
 
-    def _has_copy(self, program: Program) -> bool:
+    def _has_installation(self, program: Program) -> bool:
         """Whether the program is already installed and starts. An OS upgrade may have removed its Python."""
         checks = f"{shlex.quote(self.command_of(program))} --version >/dev/null 2>&1 && echo taskd-is-there; true"
         if self.scope == "user" and self.facts.is_home_shared:
-            checks = f"directory={shlex.quote(self.facts.user_directory)}{_OWN_DIRECTORY}{checks}"
+            checks = f"directory={shlex.quote(self.facts.user_directory)}{_CHECK_DIRECTORY_OWNER}{checks}"
         return "taskd-is-there" in self.shell.run(checks)
 
     def _unit(self, role: str) -> str:
-        return unit(role) if self.scope == "system" else user_unit(self.facts.host.partition(".")[0], role)
+        return system_unit(role) if self.scope == "system" else user_unit(self.facts.host.partition(".")[0], role)

@@ -23,7 +23,7 @@ Scope = Literal["system", "user"]
 """The kind of service, in systemctl's terms."""
 
 
-class Survey(Struct, frozen=True):
+class MachineFacts(Struct, frozen=True):
     """The facts that survey.sh collects.
 
     Attributes:
@@ -60,7 +60,7 @@ class Survey(Struct, frozen=True):
     has_data: bool = False
 
 
-def survey(shell: MachineShell) -> Survey:
+def collect_facts(shell: MachineShell) -> MachineFacts:
     """Run survey.sh on a machine, and return its facts with its clock offset. Raises MachineFailed, Unreachable."""
     script = (resources.files("taskd") / "install" / "deploy" / "survey.sh").read_text()
     # Connect first, so that the login time does not skew the clock comparison.
@@ -71,12 +71,12 @@ def survey(shell: MachineShell) -> Survey:
     lines = [line.partition(_PREFIX)[2].partition("=") for line in output.splitlines() if _PREFIX in line]
     facts: dict[str, object] = {name: value.strip() for name, _, value in lines if value.strip()}
     try:
-        their_utc = int(str(facts.get("time_s")))  # It is rounded down to a second.
+        remote_utc = int(str(facts.get("time_s")))  # It is rounded down to a second.
         # The offset is how far their time lies outside the interval in which the script ran.
-        facts["clock_offset_s"] = max(0.0, their_utc - after_utc) + min(0.0, their_utc + 1 - before_utc)
-        found = msgspec.convert(facts, Survey, strict=False)
+        facts["clock_offset_s"] = max(0.0, remote_utc - after_utc) + min(0.0, remote_utc + 1 - before_utc)
+        result = msgspec.convert(facts, MachineFacts, strict=False)
     except (ValueError, OverflowError) as error:
         raise MachineFailed(f"this does not look like a Linux machine with a shell: {error}") from None
-    if found.scope == "user" and facts.get("is_directory_foreign"):
-        raise MachineFailed(f"{found.user_directory} belongs to another user, so its program is not run")
-    return found
+    if result.scope == "user" and facts.get("is_directory_foreign"):
+        raise MachineFailed(f"{result.user_directory} belongs to another user, so its program is not run")
+    return result

@@ -25,7 +25,7 @@ from packaging.requirements import Requirement
 
 from taskd.errors import ConfigError
 from taskd.install.deploy import bundle
-from taskd.install.deploy.machine_facts import PYTHON, Survey
+from taskd.install.deploy.machine_facts import PYTHON, MachineFacts
 from taskd.install.deploy.shell import MachineFailed
 from taskd.util.system.programs import BUNDLED_PYTHON
 from taskd.util.system.subprograms import is_self_contained
@@ -33,8 +33,8 @@ from taskd.util.system.uv_program import find_uv
 from taskd.version import VERSION
 
 DISTRIBUTION = "taskd-cluster"
-USE_THE_EXECUTABLE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
-_BY_HAND = "install taskd there manually, as docs/how-to/install.md describes"
+EXECUTABLE_ADVICE = "the executable needs no Python: `make binary` builds it, then use dist/taskd-folder/taskd"
+_MANUAL_INSTALL_ADVICE = "install taskd there manually, as docs/how-to/install.md describes"
 
 # The directory is renamed into place only once it is complete. `Program.unpack_script` sets the variables.
 _UNPACK = """
@@ -80,29 +80,30 @@ class Program:
     """
 
     def __init__(self) -> None:
-        self._files = dict(_files_of_folder() if is_self_contained() else _files_of_packages())
+        self._files = dict(_executable_files() if is_self_contained() else _package_files())
         self.name = f"{VERSION}-{_digest(self._files)}"
         self._archives: dict[str, bytes | MachineFailed] = {}  # by the argument of `archive`
         self._lock = threading.Lock()
 
-    def bundle_for(self, machine: Survey, python: str) -> str:
+    def bundle_for(self, machine: MachineFacts, python: str) -> str:
         """Return the architecture of the bundle that a machine with this Python needs, or "" if it needs no bundle.
 
         Raises MachineFailed if the machine can run neither this installation nor a bundle.
         """
         glibc = platform.libc_ver()[1]
-        is_alike = machine.architecture == platform.machine() and _version_numbers(machine.glibc) >= _version_numbers(
-            glibc
-        )
-        if is_alike and (python or is_self_contained()):
+        is_compatible = machine.architecture == platform.machine() and _version_numbers(
+            machine.glibc
+        ) >= _version_numbers(glibc)
+        if is_compatible and (python or is_self_contained()):
             return ""
-        if machine.architecture not in bundle.PROCESSORS:
-            processors = " and ".join(bundle.PROCESSORS)
+        if machine.architecture not in bundle.ARCHITECTURES:
+            architectures = " and ".join(bundle.ARCHITECTURES)
             raise MachineFailed(
-                f"its architecture is {machine.architecture}, and there are bundles only for {processors}: {_BY_HAND}"
+                f"its architecture is {machine.architecture}, and there are bundles only for {architectures}: "
+                f"{_MANUAL_INSTALL_ADVICE}"
             )
         if _version_numbers(machine.glibc) < _version_numbers(bundle.GLIBC_MIN):
-            raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_BY_HAND}")
+            raise MachineFailed(f"its C library is not glibc {bundle.GLIBC_MIN} or newer: {_MANUAL_INSTALL_ADVICE}")
         if is_self_contained():
             raise MachineFailed(
                 f"this executable needs the architecture {platform.machine()} and glibc {glibc}: "
@@ -117,9 +118,9 @@ class Program:
         names = (name.removeprefix(f"{bundle.SITE_PACKAGES}/") for name in self._files)
         return {name.partition("/")[0].partition(".")[0] for name in names}
 
-    def size_bytes(self, bundle_for: str) -> int:
+    def size_bytes(self, architecture: str) -> int:
         """Estimate the disk usage of an installation, or of the bundle for this architecture."""
-        return bundle.SIZE_BYTES if bundle_for else sum(path.stat().st_size for path in self._files.values())
+        return bundle.SIZE_BYTES if architecture else sum(path.stat().st_size for path in self._files.values())
 
     def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
         """Return the script that reads `archive` from standard input and unpacks it under the `programs` directory."""
@@ -131,32 +132,35 @@ class Program:
         }
         return "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items()) + _UNPACK
 
-    def archive(self, bundle_for: str = "") -> bytes:
+    def archive(self, architecture: str = "") -> bytes:
         """Return a compressed tar of this installation, or of the bundle for this architecture. Raises MachineFailed.
 
         Each archive is built only once, even if several threads request it. A failure is cached too.
         """
         with self._lock:
-            if bundle_for not in self._archives:
+            if architecture not in self._archives:
                 try:
-                    self._archives[bundle_for] = (
-                        self._pack_bundle(bundle_for) if bundle_for else _pack(self._files, keeps_links=False)
+                    self._archives[architecture] = (
+                        self._pack_bundle(architecture) if architecture else _pack(self._files, should_keep_links=False)
                     )
                 except MachineFailed as error:
-                    self._archives[bundle_for] = error
-            if isinstance(archive := self._archives[bundle_for], MachineFailed):
+                    self._archives[architecture] = error
+            if isinstance(archive := self._archives[architecture], MachineFailed):
                 raise archive
             return archive
 
-    def _pack_bundle(self, processor: str) -> bytes:
+    def _pack_bundle(self, architecture: str) -> bytes:
         """Download a Python and the dependencies for this architecture, and pack them with taskd's own files."""
-        own = {
+        taskd_files = {
             name: path.resolve()
             for name, path in self._files.items()
             if name.startswith(f"{bundle.SITE_PACKAGES}/taskd")
         }
         with tempfile.TemporaryDirectory(prefix="taskd-bundle-") as directory:
-            return _pack(bundle.assemble(Path(directory), processor, pinned_dependencies()) | own, keeps_links=True)
+            return _pack(
+                bundle.assemble_bundle(Path(directory), architecture, pinned_dependencies()) | taskd_files,
+                should_keep_links=True,
+            )
 
 
 def pinned_dependencies() -> list[str]:
@@ -164,38 +168,38 @@ def pinned_dependencies() -> list[str]:
     return [f"{name}=={it.version}" for name, it in _distributions().items() if name != DISTRIBUTION]
 
 
-def _pack(paths: Mapping[str, Path], *, keeps_links: bool) -> bytes:
+def _pack(paths: Mapping[str, Path], *, should_keep_links: bool) -> bytes:
     content = io.BytesIO()
-    with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not keeps_links) as archive:
+    with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not should_keep_links) as archive:
         for name, path in paths.items():
-            archive.add(path, name, filter=_readable_by_all)
+            archive.add(path, name, filter=_make_world_readable)
     return content.getvalue()
 
 
-def _files_of_folder() -> Iterator[tuple[str, Path]]:
+def _executable_files() -> Iterator[tuple[str, Path]]:
     """Yield (archive name, path) for each file of the running PyInstaller build."""
-    folder = Path(sys.executable).resolve().parent
+    directory = Path(sys.executable).resolve().parent
     libraries = Path(getattr(sys, "_MEIPASS", "")).resolve()
-    if libraries.parent != folder:
+    if libraries.parent != directory:
         raise ConfigError("a service cannot run from the single file: use the directory build instead, taskd-folder")
     yield "taskd", Path(sys.executable)
-    yield from _files_below(libraries, libraries.name)
+    yield from _files_under(libraries, libraries.name)
 
 
-def _files_of_packages() -> Iterator[tuple[str, Path]]:
+def _package_files() -> Iterator[tuple[str, Path]]:
     """Yield (archive name, path) for each file of taskd, uv and all dependencies."""
     # An editable installation does not list the package's files, and its other files point to the checkout.
-    yield from _files_below(Path(__file__).parents[2], f"{bundle.SITE_PACKAGES}/taskd")
+    yield from _files_under(Path(__file__).parents[2], f"{bundle.SITE_PACKAGES}/taskd")
     yield "bin/uv", Path(find_uv())
     for name, distribution in _distributions().items():
         if distribution.files is None:
-            raise ConfigError(f"the package {name} has no list of files to copy; {USE_THE_EXECUTABLE}")
+            raise ConfigError(f"the package {name} has no list of files to copy; {EXECUTABLE_ADVICE}")
         for file in distribution.files:
             # For taskd itself, only the metadata remains to be added. ".." points outside site-packages, as for
             # scripts.
-            is_wanted = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
+            is_included = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
-            if is_wanted and path.is_file() and not _marks_as_editable(path):
+            if is_included and path.is_file() and not _marks_as_editable(path):
                 yield f"{bundle.SITE_PACKAGES}/{file}", path
 
 
@@ -209,26 +213,26 @@ def _marks_as_editable(path: Path) -> bool:
 
 def _distributions() -> dict[str, importlib.metadata.Distribution]:
     """Return taskd and its transitive dependencies, including the PostgreSQL driver if it is installed."""
-    found = {}
-    wanted = [Requirement(f"{DISTRIBUTION}[postgres]")]
-    for requirement in wanted:  # The loop also visits the items that it appends.
+    distributions = {}
+    requirements = [Requirement(f"{DISTRIBUTION}[postgres]")]
+    for requirement in requirements:  # The loop also visits the items that it appends.
         # A checkout in the working directory has metadata in a different format, which is not installed.
         candidates = importlib.metadata.distributions(name=requirement.name)
         distribution = next((candidate for candidate in candidates if candidate.read_text("METADATA")), None)
         if distribution is None:
             continue
-        found[requirement.name] = distribution
-        for needed in map(Requirement, distribution.requires or ()):
+        distributions[requirement.name] = distribution
+        for dependency in map(Requirement, distribution.requires or ()):
             extras = ("", *requirement.extras)
-            applies = needed.marker is None or any(needed.marker.evaluate({"extra": extra}) for extra in extras)
-            if applies and needed not in wanted:
-                wanted.append(needed)
-    if DISTRIBUTION not in found:
+            applies = dependency.marker is None or any(dependency.marker.evaluate({"extra": extra}) for extra in extras)
+            if applies and dependency not in requirements:
+                requirements.append(dependency)
+    if DISTRIBUTION not in distributions:
         raise ConfigError("this taskd is not installed, so it cannot be copied: run `uv tool install .` first")
-    return found
+    return distributions
 
 
-def _files_below(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
+def _files_under(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
     for path in directory.rglob("*"):
         if path.is_file():
             yield f"{name}/{path.relative_to(directory)}", path
@@ -242,15 +246,15 @@ def _digest(files: dict[str, Path]) -> str:
     digest = hashlib.sha256()
     for name, path in sorted(files.items()):
         # pip and uv each leave installer-specific files in a .dist-info directory.
-        is_of_installer = ".dist-info/" in name and not name.endswith("/METADATA")
-        if not name.endswith(".pyc") and not is_of_installer:
+        is_installer_file = ".dist-info/" in name and not name.endswith("/METADATA")
+        if not name.endswith(".pyc") and not is_installer_file:
             digest.update(os.fsencode(name))
             if "taskd" in name.split("/"):
                 digest.update(path.read_bytes())
     return digest.hexdigest()[:8]
 
 
-def _readable_by_all(member: tarfile.TarInfo) -> tarfile.TarInfo:
+def _make_world_readable(member: tarfile.TarInfo) -> tarfile.TarInfo:
     """Tar filter that makes a file world-readable and truncates its mtime to whole seconds."""
     member.mode = 0o755 if member.mode & 0o100 or member.isdir() else 0o644
     member.mtime = int(member.mtime)

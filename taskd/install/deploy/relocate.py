@@ -16,9 +16,11 @@ def relocate(directory: str) -> None:
     """Replace the prefix in the files that `sysconfig` reads. Raises OSError."""
     for file in Path(sysconfig.get_path("stdlib")).glob("_sysconfigdata*.py"):
         variables = runpy.run_path(str(file))["build_time_vars"]
-        old = variables["prefix"]
-        moved = {name: it.replace(old, directory) if isinstance(it, str) else it for name, it in variables.items()}
-        file.write_text(f"build_time_vars = {moved!a}\n")
+        old_prefix = variables["prefix"]
+        relocated = {
+            name: it.replace(old_prefix, directory) if isinstance(it, str) else it for name, it in variables.items()
+        }
+        file.write_text(f"build_time_vars = {relocated!a}\n")
 
 
 if __name__ == "__main__":

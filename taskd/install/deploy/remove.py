@@ -7,22 +7,22 @@ from collections.abc import Sequence
 from taskd.errors import ConfigError
 from taskd.install.deploy.cluster import Node, connected_node, is_connected, list_nodes, wait_for_nodes
 from taskd.install.deploy.fleet import Fleet
-from taskd.install.deploy.inventory import change_inventory, read_inventory
+from taskd.install.deploy.inventory import read_inventory, update_inventory
 from taskd.install.deploy.machine import ManagedMachine
 from taskd.install.deploy.shell import MachineFailed
 from taskd.install.unit_files import ROLES
 
 LEAVE_TIMEOUT_S = 30.0
-_REASON = "--reason=it is being removed"
+_REASON_OPTION = "--reason=it is being removed"
 
 
-def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+def remove_machines(fleet: Fleet, hosts: Sequence[str]) -> None:
     """Remove machines by destination or name. Failures go to `fleet.failures`. Raises TaskdError."""
-    here = fleet.here
-    names = dict(map(_find, wanted))
-    nodes = list_nodes(here)
-    staying = [node for node in nodes if node["name"] not in names.values()]
-    if not any(node["replication"] in ("leading", "in_sync") for node in staying):
+    local_machine = fleet.local_machine
+    names = dict(map(_find_in_inventory, hosts))
+    nodes = list_nodes(local_machine)
+    remaining = [node for node in nodes if node["name"] not in names.values()]
+    if not any(node["replication"] in ("leading", "in_sync") for node in remaining):
         raise ConfigError("no other scheduler has a replica of all tasks yet: see `taskd status`, and try again")
     fleet.connect(names)
 
@@ -35,32 +35,32 @@ def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
             )
         if worker is not None:
             if worker["running"]:
-                fleet.console.say(f"{machine.label}: waiting for its tasks to finish: {worker['running']}")
-            here.taskd("node", "drain", str(worker["node_id"]), _REASON, "--wait", timeout_s=None)
+                fleet.console.info(f"{machine.label}: waiting for its tasks to finish: {worker['running']}")
+            local_machine.taskd("node", "drain", str(worker["node_id"]), _REASON_OPTION, "--wait", timeout_s=None)
         if machine.program:
             machine.taskd("uninstall", "--role", ",".join(ROLES), "--purge")
 
-    fleet.each(uninstall)
+    fleet.run_on_each(uninstall)
     for destination, name in names.items():
         if (error := fleet.failures.get(destination)) is not None:
             fleet.failures[destination] = MachineFailed(f"{error.message}\nIf it is gone for good, add --force")
         else:
-            change_inventory({}, [destination])
-            _forget(fleet, destination, name, LEAVE_TIMEOUT_S)
+            update_inventory({}, [destination])
+            _forget_nodes(fleet, destination, name, LEAVE_TIMEOUT_S)
 
 
-def abandon_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+def abandon_machines(fleet: Fleet, hosts: Sequence[str]) -> None:
     """Remove machines without contacting them, because they are gone or cannot be trusted. Raises TaskdError."""
-    names = dict(map(_find, wanted))
-    change_inventory({}, names)  # First, so that they never get the next key.
+    names = dict(map(_find_in_inventory, hosts))
+    update_inventory({}, names)  # First, so that they never get the next key.
     for destination, name in names.items():
         fleet.console.warn(f"{destination} keeps taskd and the key: shut it out with `taskd key rotate`")
-        if (worker := connected_node(list_nodes(fleet.here), name, "worker")) is not None:
-            fleet.here.taskd("node", "drain", str(worker["node_id"]), _REASON)
-        _forget(fleet, destination, name, timeout_s=0)
+        if (worker := connected_node(list_nodes(fleet.local_machine), name, "worker")) is not None:
+            fleet.local_machine.taskd("node", "drain", str(worker["node_id"]), _REASON_OPTION)
+        _forget_nodes(fleet, destination, name, timeout_s=0)
 
 
-def _find(text: str) -> tuple[str, str]:
+def _find_in_inventory(text: str) -> tuple[str, str]:
     """Return a machine's ssh destination and name. Raises ConfigError."""
     for destination, added in read_inventory().items():
         if text in (destination, added.name):
@@ -70,20 +70,20 @@ def _find(text: str) -> tuple[str, str]:
     )
 
 
-def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
+def _forget_nodes(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
     """Wait up to `timeout_s` for a machine's nodes to disconnect, and make the cluster forget them."""
 
     def has_left(nodes: list[Node]) -> bool:
         if not nodes:  # The cluster did not respond.
             return False
-        of_machine = [node for node in nodes if node["name"] == name]
-        return not any(map(is_connected, of_machine))
+        machine_nodes = [node for node in nodes if node["name"] == name]
+        return not any(map(is_connected, machine_nodes))
 
     try:
-        for node in wait_for_nodes(fleet.here, has_left, timeout_s):
+        for node in wait_for_nodes(fleet.local_machine, has_left, timeout_s):
             if node["name"] == name:
-                fleet.here.taskd("node", "forget", str(node["node_id"]))
+                fleet.local_machine.taskd("node", "forget", str(node["node_id"]))
     except MachineFailed as error:
         fleet.failures[destination] = MachineFailed(f"{error.message}\nLater, run: taskd node forget {name}")
     else:
-        fleet.console.say(f"{destination} is removed")
+        fleet.console.info(f"{destination} is removed")

@@ -19,53 +19,53 @@ def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
     Otherwise `grace_s` limits how long the old key is accepted; None means the setting. `fleet.failures` lists the
     machines that did not get the new key. Raises TaskdError.
     """
-    here = fleet.here
+    local_machine = fleet.local_machine
     inventory = read_inventory()
     fleet.connect(inventory)
-    known = {here.node_name, *(added.name for added in inventory.values())}
-    for name in sorted({node["name"] for node in list_nodes(here) if is_connected(node)} - known):
+    known = {local_machine.node_name, *(added.name for added in inventory.values())}
+    for name in sorted({node["name"] for node in list_nodes(local_machine) if is_connected(node)} - known):
         fleet.failures[name] = MachineFailed("it was not added from here: install the key with `taskd key import`")
     if grace_s == 0:
-        here.taskd("key", "end-grace")
+        local_machine.taskd("key", "end-grace")
     # Two valid keys mean that an earlier rotation is incomplete, so complete it first. A new rotation must still
     # follow, because a machine may have left with that key since.
-    elif len(_keys(here).valid(time.time())) > 1 and not _distribute_key(fleet, inventory):
+    elif len(_read_keys(local_machine).valid_keys(time.time())) > 1 and not _distribute_key(fleet, inventory):
         return
-    here.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
+    local_machine.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
     if _distribute_key(fleet, inventory):
-        fleet.console.say("the old key is no longer accepted")
+        fleet.console.info("the old key is no longer accepted")
 
 
-def _keys(here: ManagedMachine) -> Keys:
-    return parse_keys(here.taskd("key", "show", "--role", "scheduler"))
+def _read_keys(local_machine: ManagedMachine) -> Keys:
+    return parse_keys(local_machine.taskd("key", "show", "--role", "scheduler"))
 
 
 def _distribute_key(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
     """Distribute this machine's key to the others and revoke the previous key. Returns whether that succeeded."""
-    here = fleet.here
-    keys = _keys(here)
-    _reload(here)
+    local_machine = fleet.local_machine
+    keys = _read_keys(local_machine)
+    _reload(local_machine)
 
-    def bring_key(machine: ManagedMachine) -> None:
+    def install_key(machine: ManagedMachine) -> None:
         """Install the key on one machine: only the worker key, unless the inventory lists it as a scheduler."""
         machine.check_installed()
-        its_keys = keys if inventory[machine.label].is_scheduler else keys.of_workers()
-        machine.taskd("key", "import", stdin=its_keys.text)
+        machine_keys = keys if inventory[machine.label].is_scheduler else keys.for_workers()
+        machine.taskd("key", "import", stdin=machine_keys.text)
         _reload(machine)
-        fleet.console.say(f"{machine.label} has the key {keys.current.fingerprint}")
+        fleet.console.info(f"{machine.label} has the key {keys.current.fingerprint}")
 
-    fleet.each(bring_key)
+    fleet.run_on_each(install_key)
     if keys.previous is None:
         return True
     if not fleet.failures:
-        fleet.each(_end_grace)
+        fleet.run_on_each(_end_grace)
     if fleet.failures:
         fleet.console.warn(
             f"the old key is still accepted, until {format_instant(keys.until_utc)}. "
             "Run the command again when all machines are back, or revoke the old key now with --grace 0"
         )
         return False
-    _end_grace(here)  # Do this machine last, because its key file records whether a rotation is complete.
+    _end_grace(local_machine)  # Do this machine last, because its key file records whether a rotation is complete.
     return True
 
 

@@ -17,9 +17,9 @@ CONNECT_TIMEOUT_S = 15
 STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow link
 SSH_FAILED = 255  # ssh's exit code for its own errors.
 ERROR_LINES_MAX = 6
-ANSWER_BYTES_MAX = 1 << 20  # A remote machine may be hostile, and this machine usually runs a scheduler.
-PART_BYTES = 1 << 16
-_ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
+OUTPUT_BYTES_MAX = 1 << 20  # A remote machine may be hostile, and this machine usually runs a scheduler.
+CHUNK_BYTES = 1 << 16
+_KEEPALIVE_OPTIONS = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
 
 
 class MachineFailed(TaskdError):
@@ -47,7 +47,7 @@ class MachineShell:
     def __init__(self, destination: str = "", control_directory: Path | None = None) -> None:
         self.destination = destination
         self.sudo_password: str | None = None
-        self._ssh = ["ssh", "-T", "-oControlMaster=auto", f"-oControlPath={control_directory}/%C", *_ALIVE]
+        self._ssh = ["ssh", "-T", "-oControlMaster=auto", f"-oControlPath={control_directory}/%C", *_KEEPALIVE_OPTIONS]
 
     def log_in(self) -> None:
         """Connect, letting ssh prompt in the terminal. Raises Unreachable."""
@@ -65,45 +65,45 @@ class MachineShell:
     ) -> str:
         """Run an sh script, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
         # Base64 lets a script pass unchanged through any login shell, such as csh or fish.
-        words = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
+        argv = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
         if with_sudo and self.sudo_password is None:
-            words = ["sudo", "-n", *words]
+            argv = ["sudo", "-n", *argv]
         elif with_sudo:
-            words = ["sudo", "-k", "-S", "--prompt=", *words]  # With -k, sudo always reads the first line.
+            argv = ["sudo", "-k", "-S", "--prompt=", *argv]  # With -k, sudo always reads the first line.
             stdin = f"{self.sudo_password}\n".encode() + stdin
         if self.destination:
-            line = " ".join(f"'{word}'" for word in words)
-            words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
+            line = " ".join(f"'{argument}'" for argument in argv)
+            argv = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
         try:
             # The local machine is trusted, and its node list can exceed the limit.
-            done = _run(words, stdin, timeout_s, ANSWER_BYTES_MAX if self.destination else None)
+            completed = _run_bounded(argv, stdin, timeout_s, OUTPUT_BYTES_MAX if self.destination else None)
         except subprocess.TimeoutExpired:
             raise MachineFailed(f"a command did not finish within {timeout_s:.0f} s") from None
         except FileNotFoundError:
-            raise MachineFailed(f"{words[0]} is not installed on this machine: install it") from None
-        errors = done.stderr.decode(errors="replace")
-        if done.returncode == SSH_FAILED and self.destination:
-            raise _unreachable(self.destination, errors)
-        if done.returncode != 0:
-            problem = _last_lines(errors) or f"a command exited with code {done.returncode}"
-            raise MachineFailed(problem, details={"exit_code": done.returncode})
-        return done.stdout.decode(errors="replace")
+            raise MachineFailed(f"{argv[0]} is not installed on this machine: install it") from None
+        errors = completed.stderr.decode(errors="replace")
+        if completed.returncode == SSH_FAILED and self.destination:
+            raise _login_error(self.destination, errors)
+        if completed.returncode != 0:
+            problem = _last_lines(errors) or f"a command exited with code {completed.returncode}"
+            raise MachineFailed(problem, details={"exit_code": completed.returncode})
+        return completed.stdout.decode(errors="replace")
 
 
-def _run(
-    words: list[str], stdin: bytes, timeout_s: float | None, bytes_max: int | None
+def _run_bounded(
+    argv: list[str], stdin: bytes, timeout_s: float | None, bytes_max: int | None
 ) -> subprocess.CompletedProcess[bytes]:
     """Like subprocess.run, but raise MachineFailed if stdout and stderr together exceed `bytes_max`."""
     deadline = None if timeout_s is None else time.monotonic() + timeout_s
 
-    def left_s() -> float | None:
+    def remaining_s() -> float | None:
         """Return the seconds until the deadline, or None without one. Raises TimeoutExpired once it has passed."""
         if deadline is not None and time.monotonic() >= deadline:
-            raise subprocess.TimeoutExpired(words, timeout_s or 0.0)
+            raise subprocess.TimeoutExpired(argv, timeout_s or 0.0)
         return None if deadline is None else deadline - time.monotonic()
 
     pipe = subprocess.PIPE
-    with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process, DefaultSelector() as selector:
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe) as process, DefaultSelector() as selector:
         assert process.stdin is not None
         output = bytearray()
         errors = bytearray()
@@ -115,19 +115,19 @@ def _run(
             selector.register(file, EVENT_READ, received)
         try:
             while selector.get_map():
-                for key, _ in selector.select(left_s()):
+                for key, _ in selector.select(remaining_s()):
                     if key.fileobj is process.stdin:
                         unsent = _write_some(key.fd, unsent)
                         if not unsent:
                             selector.unregister(process.stdin)
                             process.stdin.close()
-                    elif part := os.read(key.fd, PART_BYTES):
-                        key.data.extend(part)
+                    elif chunk := os.read(key.fd, CHUNK_BYTES):
+                        key.data.extend(chunk)
                     else:
                         selector.unregister(key.fileobj)
                 if bytes_max is not None and len(output) + len(errors) > bytes_max:
                     raise MachineFailed(f"it responded with more than {format_size(bytes_max)}: check that machine")
-            return subprocess.CompletedProcess(words, process.wait(left_s()), bytes(output), bytes(errors))
+            return subprocess.CompletedProcess(argv, process.wait(remaining_s()), bytes(output), bytes(errors))
         except BaseException:
             process.kill()
             raise
@@ -136,12 +136,12 @@ def _run(
 def _write_some(pipe: int, data: memoryview) -> memoryview:
     """Write one chunk of the data to a pipe, and return the rest. The rest is dropped if the reader is gone."""
     try:
-        return data[os.write(pipe, data[:PART_BYTES]) :]
+        return data[os.write(pipe, data[:CHUNK_BYTES]) :]
     except BrokenPipeError:
         return data[:0]
 
 
-def _unreachable(destination: str, errors: str) -> Unreachable:
+def _login_error(destination: str, errors: str) -> Unreachable:
     """Translate the stderr of a failed ssh login into an error with advice."""
     if "IDENTIFICATION HAS CHANGED" in errors:
         return Unreachable(

@@ -19,8 +19,8 @@ from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed, Unreachable
 from taskd.version import VERSION
 
-RETURN_TIMEOUT_S = 90.0
-NOT_UPGRADED = "no daemon was restarted. Fix this, and run the command again"
+REJOIN_TIMEOUT_S = 90.0
+ABORT_MESSAGE = "no daemon was restarted. Fix this, and run the command again"
 
 
 def upgrade_machines(fleet: Fleet) -> None:
@@ -28,44 +28,44 @@ def upgrade_machines(fleet: Fleet) -> None:
 
     Raises TaskdError if the upgrade did not start.
     """
-    here = fleet.here
-    if not here.roles:
+    local_machine = fleet.local_machine
+    if not local_machine.roles:
         raise ConfigError("taskd is not a service on this machine: taskd install --role scheduler,worker --now")
     program = Program()
-    nodes = wait_for_nodes(here, lambda _: True, timeout_s=0)
+    nodes = wait_for_nodes(local_machine, lambda _: True, timeout_s=0)
     inventory = {destination: added.name for destination, added in read_inventory().items()}
     fleet.connect(inventory)
     _check_none_left_behind(fleet, inventory, nodes)
     failed_before = set(fleet.failures)
-    machines = [it for it in (here, *fleet.machines) if not _is_current(it, program, nodes)]
+    machines = [it for it in (local_machine, *fleet.machines) if not _is_current(it, program, nodes)]
     commands: dict[ManagedMachine, list[str]] = {}
     bundles: dict[ManagedMachine, str] = {}
 
     def check(machine: ManagedMachine) -> None:
         machine.check_installed()
-        machine.check_fit(program)
+        machine.check_compatible(program)
         bundles[machine] = machine.bundle_for(program)
 
     def prepare(machine: ManagedMachine) -> None:
         """Copy the new version to a machine, and check that it accepts the machine's settings."""
-        commands[machine] = machine.provide(program)
+        commands[machine] = machine.ensure_program(program)
         machine.run(shlex.join([*commands[machine], "config", "check"]))
 
-    def stop_at_failure() -> None:
+    def abort_on_failure() -> None:
         """Abort the upgrade, before any restart, if an initially reachable machine has failed."""
         if fleet.failures.keys() - failed_before:
-            raise ConfigError(NOT_UPGRADED)
+            raise ConfigError(ABORT_MESSAGE)
 
-    fleet.each(check, machines)
+    fleet.run_on_each(check, machines)
     fleet.assemble_bundles(program, bundles)
-    stop_at_failure()
+    abort_on_failure()
     if any("scheduler" in machine.roles for machine in machines):
         _back_up(fleet)
     for step in (prepare, lambda machine: machine.install(commands[machine], machine.roles)):
-        fleet.each(step, machines)
-        stop_at_failure()
+        fleet.run_on_each(step, machines)
+        abort_on_failure()
     _restart_together(fleet, machines)
-    _wait_until_back(fleet, machines)
+    _wait_until_rejoined(fleet, machines)
 
 
 def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
@@ -74,74 +74,76 @@ def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list
     Only an offline machine may miss it. Its failure message advises to upgrade again later.
     """
     outdated = {node["name"] for node in nodes if is_connected(node) and node["version"] != VERSION}
-    if unknown := outdated - {fleet.here.node_name, *inventory.values()}:
+    if unknown := outdated - {fleet.local_machine.node_name, *inventory.values()}:
         names = " ".join(sorted(unknown))
         raise ConfigError(
             f"these machines were not added from here, and would be cut off: {names}. Stop taskd on them, or add "
-            f"them with the current version: {shlex.join(fleet.here.program)} node add {names}"
+            f"them with the current version: {shlex.join(fleet.local_machine.program)} node add {names}"
         )
     connected = {node["name"] for node in nodes if is_connected(node)}
     for destination, error in fleet.failures.items():
         if inventory[destination] in connected or not isinstance(error, Unreachable):
-            raise ConfigError(NOT_UPGRADED)
+            raise ConfigError(ABORT_MESSAGE)
     for destination, error in fleet.failures.items():
         fleet.failures[destination] = Unreachable(f"{error.message}\nWhen it is back, run `taskd node upgrade` again")
 
 
 def _is_current(machine: ManagedMachine, program: Program, nodes: list[Node]) -> bool:
     """Whether a machine needs no upgrade: it runs this build, or its preexisting installation has this version."""
-    if not machine.has_own_program:
-        return bool(machine.roles) and machine.runs(program)
+    if not machine.has_preexisting_installation:
+        return bool(machine.roles) and machine.is_running_program(program)
     return _has_joined(machine, nodes)
 
 
 def _has_joined(machine: ManagedMachine, nodes: list[Node]) -> bool:
     """Whether all daemons of the machine are connected, with this version."""
-    found = [connected_node(nodes, machine.node_name, role) for role in machine.roles]
-    return all(node is not None and node["version"] == VERSION for node in found)
+    daemons = [connected_node(nodes, machine.node_name, role) for role in machine.roles]
+    return all(node is not None and node["version"] == VERSION for node in daemons)
 
 
 def _back_up(fleet: Fleet) -> None:
     """Back up this machine's scheduler before the upgrade, or warn why not. Raises ConfigError if the backup fails."""
-    here = fleet.here
-    if not here.facts.scheduler_command:
+    local_machine = fleet.local_machine
+    if not local_machine.facts.scheduler_command:
         fleet.console.warn("no backup is made, because no scheduler runs on this machine")
         return
     # Without a leader, this command still prints its result, but exits with 1.
-    status = here.run(f"{shlex.join([*here.program, 'cluster', 'status', '--json'])} || test $? = 1")
+    status = local_machine.run(f"{shlex.join([*local_machine.program, 'cluster', 'status', '--json'])} || test $? = 1")
     if status.strip() and json.loads(status)["shares_database"]:
         fleet.console.warn("no backup is made, because the tasks are in PostgreSQL: back it up with pg_dump")
         return
-    directory = "/var/backups" if here.scope == "system" else here.facts.user_directory
+    directory = "/var/backups" if local_machine.scope == "system" else local_machine.facts.user_directory
     path = f"{directory}/taskd-before-{VERSION}-{time.strftime('%Y%m%d-%H%M%S')}.tar"
-    here.run(f"mkdir -p {shlex.quote(directory)}")
+    local_machine.run(f"mkdir -p {shlex.quote(directory)}")
     try:
-        here.taskd("backup", path)
+        local_machine.taskd("backup", path)
     except MachineFailed as error:
         raise ConfigError(f"the backup failed, so nothing was changed: {error.message}") from None
-    fleet.console.say(f"the backup is in {path}")
+    fleet.console.info(f"the backup is in {path}")
 
 
 def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:
     schedulers = [machine for machine in machines if "scheduler" in machine.roles]
     workers = [machine for machine in machines if "worker" in machine.roles]
     try:
-        fleet.each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
-        fleet.each(lambda machine: machine.systemctl("restart", ["worker"]), workers)
+        fleet.run_on_each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
+        fleet.run_on_each(lambda machine: machine.systemctl("restart", ["worker"]), workers)
     finally:  # Even after Ctrl-C, or the cluster would be left without a leader.
-        fleet.each(lambda machine: machine.systemctl("start", ["scheduler"]), schedulers)
+        fleet.run_on_each(lambda machine: machine.systemctl("start", ["scheduler"]), schedulers)
 
 
-def _wait_until_back(fleet: Fleet, machines: list[ManagedMachine]) -> None:
+def _wait_until_rejoined(fleet: Fleet, machines: list[ManagedMachine]) -> None:
     """Wait for the restarted machines to rejoin with the new version, and mark the rest as failed."""
     restarted = [machine for machine in machines if machine.label not in fleet.failures]
-    nodes = wait_for_nodes(fleet.here, lambda nodes: all(_has_joined(it, nodes) for it in restarted), RETURN_TIMEOUT_S)
+    nodes = wait_for_nodes(
+        fleet.local_machine, lambda nodes: all(_has_joined(it, nodes) for it in restarted), REJOIN_TIMEOUT_S
+    )
 
     def report(machine: ManagedMachine) -> None:
         if not _has_joined(machine, nodes):
             raise MachineFailed(f"it was restarted, but has not rejoined\n{machine.last_log_lines()}".strip())
-        fleet.console.say(f"{machine.label} runs taskd {VERSION}")
+        fleet.console.info(f"{machine.label} runs taskd {VERSION}")
 
-    fleet.each(report, restarted)
+    fleet.run_on_each(report, restarted)
     if not machines:
-        fleet.console.say(f"all machines that were reached already run this taskd {VERSION}")
+        fleet.console.info(f"all machines that were reached already run this taskd {VERSION}")

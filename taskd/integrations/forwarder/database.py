@@ -12,12 +12,12 @@ from taskd.errors import ConfigError, TaskdError, Unavailable
 from taskd.util.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
-CONNECT_S = 10.0
-ANSWER_S = 30.0  # Statements take milliseconds, so after this long the connection is probably dead.
+CONNECT_TIMEOUT_S = 10.0
+COMMAND_TIMEOUT_S = 30.0  # Statements take milliseconds, so after this long the connection is probably dead.
 
 
 @asynccontextmanager
-async def connected(url: str) -> AsyncIterator[Connection]:
+async def connect_database(url: str) -> AsyncIterator[Connection]:
     """Open a database connection for the duration of an `async with` block.
 
     Raises Unavailable if the database is or becomes unreachable, and ConfigError for problems that need an
@@ -27,8 +27,8 @@ async def connected(url: str) -> AsyncIterator[Connection]:
     try:
         connection = await asyncpg.connect(
             url,
-            timeout=CONNECT_S,
-            command_timeout=ANSWER_S,
+            timeout=CONNECT_TIMEOUT_S,
+            command_timeout=COMMAND_TIMEOUT_S,
             server_settings={"application_name": "taskd forward"},
             statement_cache_size=0,  # PgBouncer may run each statement on a different connection.
         )
@@ -40,27 +40,30 @@ async def connected(url: str) -> AsyncIterator[Connection]:
         finally:
             connection.terminate()
     except (OSError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
-        raise _explained(error, url) from error
+        raise _translate_error(error, url) from error
 
 
-def _explained(error: Exception, url: str) -> TaskdError:
+def _translate_error(error: Exception, url: str) -> TaskdError:
     """Turn a database error into a ConfigError with advice, or into Unavailable if a retry may help."""
     name = url.partition("?")[0].rpartition("/")[2] or "DATABASE"
-    text = str(error).partition("\n")[0] or type(error).__name__
-    create = f"run `taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql {name}` as its administrator"
+    message = str(error).partition("\n")[0] or type(error).__name__
+    setup_advice = (
+        f"run `taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql {name}` as its administrator"
+    )
     match error:
         case asyncpg.UndefinedTableError() | asyncpg.UndefinedColumnError():
-            return ConfigError(f"the database has no table for tasks yet: {create}")
+            return ConfigError(f"the database has no table for tasks yet: {setup_advice}")
         case asyncpg.InsufficientPrivilegeError():
             return ConfigError(
-                f"{text}: connect as the role taskd-forward, or grant this role the required privileges: {create}"
+                f"{message}: connect as the role taskd-forward, or grant this role the required privileges: "
+                f"{setup_advice}"
             )
-        case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in text:
-            return ConfigError(f"{text}: {create}")
+        case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in message:
+            return ConfigError(f"{message}: {setup_advice}")
         case asyncpg.InvalidAuthorizationSpecificationError():
-            return ConfigError(f"{text}. Put the password in ~/.pgpass, or in the file named by $PGPASSFILE")
+            return ConfigError(f"{message}. Put the password in ~/.pgpass, or in the file named by $PGPASSFILE")
         case asyncpg.InvalidCatalogNameError():
-            return ConfigError(f"{text}: `psql --list` shows all databases")
+            return ConfigError(f"{message}: `psql --list` shows all databases")
         case ValueError():
-            return ConfigError(f"{text}. Example URL: {FORWARD_URL_EXAMPLE}")
-    return Unavailable(f"the database is not responding: {text}")
+            return ConfigError(f"{message}. Example URL: {FORWARD_URL_EXAMPLE}")
+    return Unavailable(f"the database is not responding: {message}")

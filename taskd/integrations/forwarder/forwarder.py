@@ -22,13 +22,13 @@ from taskd.client import endpoints
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.errors import ApiError
 from taskd.errors import ConfigError, TaskdError
-from taskd.integrations.forwarder.database import connected
+from taskd.integrations.forwarder.database import connect_database
 from taskd.schema.tasks import Submission
 
 POLL_S = 0.5
-AGAIN_S = 2.0  # Delay after an error, and before resending rows whose tasks are not replicated yet.
-REPORT_S = 10.0  # How often to log the number of submitted tasks.
-BUILT_IN = ("command", "http", "python")
+RETRY_S = 2.0  # Delay after an error, and before resending rows whose tasks are not replicated yet.
+REPORT_INTERVAL_S = 10.0  # How often to log the number of submitted tasks.
+BUILT_IN_TYPES = ("command", "http", "python")
 REASONS_MAX = 20
 
 # taskd accepts a batch within these limits atomically.
@@ -44,7 +44,7 @@ SELECT id, task FROM (
     ) AS oldest
 ) AS batch WHERE bytes <= {BATCH_BYTES_MAX} ORDER BY id"""  # noqa: S608 - constants
 _DELETE = "DELETE FROM taskd_outbox.tasks WHERE id = ANY($1::uuid[])"
-_REFUSE = "UPDATE taskd_outbox.tasks SET refused = $2 WHERE id = ANY($1::uuid[])"
+_REJECT = "UPDATE taskd_outbox.tasks SET refused = $2 WHERE id = ANY($1::uuid[])"
 _STATUS = """
 SELECT refused, count(*) AS count, min(id::text) AS oldest FROM taskd_outbox.tasks
 GROUP BY refused ORDER BY refused IS NOT NULL, count(*) DESC LIMIT $1"""
@@ -66,22 +66,22 @@ class Forwarder:
         types: Sequence[str],
         max_age_s: float,
         is_replicated: bool,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._url = url
         self._transport = taskd
         self._types = types
         self._max_age_s = max_age_s
         self._is_replicated = is_replicated
-        self._log = say
+        self._log = log
         self._submitted_count = 0
         self._next_report_at = 0.0
 
     async def run(self) -> None:
         """Forward tasks until SIGTERM or Ctrl-C. Raises ConfigError for a problem that needs an administrator."""
         running = asyncio.ensure_future(self._run())
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signal_number, running.cancel)
         try:
             await running
         except asyncio.CancelledError:
@@ -91,64 +91,64 @@ class Forwarder:
 
     async def _run(self) -> None:
         """Poll the table and forward its tasks forever, reconnecting after errors. Logs each state change once."""
-        is_working = False  # The last poll succeeded.
+        is_healthy = False  # The last poll succeeded.
         last_error = ""
         is_awaiting_replication = False  # Some rows are being kept until their tasks are on a second disk.
         while True:
             try:
-                async with connected(self._url) as database:
+                async with connect_database(self._url) as database:
                     while True:
                         was_awaiting_replication = is_awaiting_replication
                         is_awaiting_replication = not await self._forward(database)
                         if is_awaiting_replication and not was_awaiting_replication:
                             self._log("tasks are on one disk only, so their rows are kept: see `taskd cluster status`")
-                        if not is_working:
+                        if not is_healthy:
                             self._log(f"forwarding tasks of these types: {', '.join(self._types)}")
-                            is_working = True
+                            is_healthy = True
                         self._log_count_if_due()
-                        await asyncio.sleep(AGAIN_S if is_awaiting_replication else POLL_S)
+                        await asyncio.sleep(RETRY_S if is_awaiting_replication else POLL_S)
             except ConfigError:
                 raise
             except TaskdError as error:
-                if is_working or error.message != last_error:
+                if is_healthy or error.message != last_error:
                     self._log(f"{error.message.rstrip('.')}; retrying")
-                is_working = False
+                is_healthy = False
                 last_error = error.message
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     def _log_count_if_due(self) -> None:
         if self._submitted_count and time.monotonic() >= self._next_report_at:
             self._log(f"submitted tasks: {self._submitted_count}")
             self._submitted_count = 0
-            self._next_report_at = time.monotonic() + REPORT_S
+            self._next_report_at = time.monotonic() + REPORT_INTERVAL_S
 
     async def _forward(self, database: Connection) -> bool:
         """Submit all tasks in the table. Return False if some rows are kept until their tasks are replicated."""
-        kept = UUID(int=0)
-        while rows := await database.fetch(_READ, kept):
-            good: list[Record] = []
-            bad: dict[str, list[Record]] = defaultdict(list)
+        last_kept_id = UUID(int=0)
+        while rows := await database.fetch(_READ, last_kept_id):
+            accepted: list[Record] = []
+            rejected_by_reason: dict[str, list[Record]] = defaultdict(list)
             for row in rows:
-                reason = await self._reason_to_refuse(row)
-                (bad[reason] if reason else good).append(row)
-            for reason, refused in bad.items():
-                await self._refuse(database, refused, reason)
-            if good and not await self._submit(database, good):
-                kept = rows[-1]["id"]
-        return kept.int == 0
+                reason = await self._rejection_reason(row)
+                (rejected_by_reason[reason] if reason else accepted).append(row)
+            for reason, rejected in rejected_by_reason.items():
+                await self._reject(database, rejected, reason)
+            if accepted and not await self._submit(database, accepted):
+                last_kept_id = rows[-1]["id"]
+        return last_kept_id.int == 0
 
-    async def _reason_to_refuse(self, row: Record) -> str:
+    async def _rejection_reason(self, row: Record) -> str:
         """Return the reason to reject this row's task, or "" if it may be submitted."""
         try:
             task = _decode_task(row["task"])  # Decode it like the API, which infers a missing type from other fields.
         except (msgspec.DecodeError, RecursionError):
-            return await self._why_invalid(row)
+            return await self._validation_error(row)
         name = task.type
         if not self._is_allowed_type(name):
             return f"tasks of type {name} are not forwarded: start `taskd forward` with --type {name}"
         # A task that sets PATH could make a handler run other programs.
         sets_environment = task.env or task.cwd or task.secrets
-        if sets_environment and name not in BUILT_IN:
+        if sets_environment and name not in BUILT_IN_TYPES:
             return "env, cwd and secrets are only for commands: use params"
         if task.notify:  # A notification address would let the sender reach any server.
             return "notify is not forwarded: submit a task that sends the message, with `after`"
@@ -163,22 +163,22 @@ class Forwarder:
             return True
         # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
         # server.
-        if task_type in BUILT_IN:
+        if task_type in BUILT_IN_TYPES:
             return False
         return any(fnmatchcase(task_type, pattern) for pattern in self._types)
 
-    async def _why_invalid(self, row: Record) -> str:
+    async def _validation_error(self, row: Record) -> str:
         """Return the API's validation error for a task that cannot be decoded locally, without submitting it."""
         try:
             await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
         except ApiError as error:
-            if not _is_about_a_task(error):
+            if not _is_task_error(error):
                 raise
-            return _reason_of(error)
+            return _reason_from_error(error)
         return "the task requires a newer version of `taskd forward`"
 
-    async def _refuse(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
-        await database.execute(_REFUSE, [row["id"] for row in rows], reason)
+    async def _reject(self, database: Connection, rows: Sequence[Record], reason: str) -> None:
+        await database.execute(_REJECT, [row["id"] for row in rows], reason)
         self._log(f"rejected tasks: {len(rows)}, starting at {rows[0]['id']}: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
@@ -188,24 +188,24 @@ class Forwarder:
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:
-            answer = json.loads(await self._transport.request(endpoints.submit(body.encode())))
+            response = json.loads(await self._transport.request(endpoints.submit(body.encode())))
         except ApiError as error:
-            if not _is_about_a_task(error):
+            if not _is_task_error(error):
                 raise
             if len(rows) == 1:
-                await self._refuse(database, rows, _reason_of(error))
+                await self._reject(database, rows, _reason_from_error(error))
                 return True
             half = len(rows) // 2
             halves = [await self._submit(database, part) for part in (rows[:half], rows[half:])]
             return all(halves)
-        if self._is_replicated and answer["durability"] != "replicated":
+        if self._is_replicated and response["durability"] != "replicated":
             return False
         await database.execute(_DELETE, [row["id"] for row in rows])
         self._submitted_count += len(rows)
         return True
 
 
-def _is_about_a_task(error: ApiError) -> bool:
+def _is_task_error(error: ApiError) -> bool:
     """Whether the error is caused by an invalid task. Others, such as a full disk, are transient or affect all tasks.
 
     A field such as `[3].params` points to one task of the submitted batch.
@@ -213,7 +213,7 @@ def _is_about_a_task(error: ApiError) -> bool:
     return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
 
 
-def _reason_of(error: ApiError) -> str:
+def _reason_from_error(error: ApiError) -> str:
     """Format the API error for a single-task batch as a rejection reason."""
     field = (error.field or "").removeprefix("[0]").lstrip(".")
     return f"{field}: {error.message}" if field else error.message
@@ -221,6 +221,6 @@ def _reason_of(error: ApiError) -> str:
 
 async def status(url: str) -> list[Record]:
     """Count pending (`refused` is None) and rejected tasks, by reason. Raises Unavailable, ConfigError."""
-    async with connected(url) as database:
+    async with connect_database(url) as database:
         rows: list[Record] = await database.fetch(_STATUS, REASONS_MAX)
     return rows

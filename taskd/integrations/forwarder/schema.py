@@ -43,10 +43,14 @@ COMMIT;
 """
 
 
-def schema(application: str, forwarder: str) -> str:
+def outbox_sql(application: str, forwarder: str) -> str:
     """Return the setup SQL for these two roles. It is safe to rerun, for another application or after an upgrade."""
-    return _SQL.format(task_bytes_max=TASK_BYTES_MAX, application=_quoted(application), forwarder=_quoted(forwarder))
+    return _SQL.format(
+        task_bytes_max=TASK_BYTES_MAX,
+        application=_quote_identifier(application),
+        forwarder=_quote_identifier(forwarder),
+    )
 
 
-def _quoted(role: str) -> str:
+def _quote_identifier(role: str) -> str:
     return '"' + role.replace('"', '""') + '"'

@@ -16,14 +16,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.client.answers import Result
+from taskd.client.responses import Result
 from taskd.core.tasks.spec import Notification
-from taskd.integrations.notify.message import MessageSubject, NotifyMessage, message_of
-from taskd.util.formats.notify_address import service_of
+from taskd.integrations.notify.message import MessageSubject, NotifyMessage, compose_message
+from taskd.util.formats.notify_address import load_notify_service
 from taskd.util.system import linux
 
 LOG_RECORDS_MAX = 10_000
-ANSWER_S_MAX = 60.0  # With Apprise's default of 4 s, a slow server would receive a duplicate from every attempt.
+READ_TIMEOUT_S = 60.0  # With Apprise's default of 4 s, a slow server would receive a duplicate from every attempt.
 # Failure causes, keyed by a pattern that matches Apprise's log.
 CAUSES = {
     r"Connection refused": "the connection was refused",
@@ -44,26 +44,26 @@ class NotifyJob(Struct, frozen=True):
     subject: MessageSubject
 
 
-class NotSent(Exception):
+class NotificationNotSent(Exception):
     """The message was not delivered. The error text never includes any part of the address."""
 
 
 def main(_arguments: list[str]) -> None:
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read the address from our memory.
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=NotifyJob)
-    results = _results(os.environ["TASKD_INPUTS"])
-    message = message_of(job.subject, results, only_failures=job.notification.only_failures)
+    results = _read_results(os.environ["TASKD_INPUTS"])
+    message = compose_message(job.subject, results, only_failures=job.notification.only_failures)
     if message is None:
         sys.stdout.write("no message is needed\n")
         return
     sys.stdout.write(f"{message.title}\n{message.body}\n")
     try:
         send(message, job.notification.address)
-    except NotSent as error:
+    except NotificationNotSent as error:
         sys.exit(f"the message was not sent: {error}")
 
 
-def _results(path: str) -> Iterator[Result]:
+def _read_results(path: str) -> Iterator[Result]:
     """Yield the results without their large fields, because an array can have a million tasks."""
     decode = msgspec.json.Decoder(Result).decode
     with open(path, "rb") as file:
@@ -77,28 +77,28 @@ def _results(path: str) -> Iterator[Result]:
 
 
 def send(message: NotifyMessage, address: str) -> None:
-    """Send a message. Raises NotSent."""
+    """Send a message. Raises NotificationNotSent."""
     import apprise  # noqa: PLC0415 # Not needed when there is nothing to send.
 
-    apprise.URLBase.socket_read_timeout = ANSWER_S_MAX  # The address can override this.
+    apprise.URLBase.socket_read_timeout = READ_TIMEOUT_S  # The address can override this.
     log = BufferingHandler(LOG_RECORDS_MAX)
     logger = logging.getLogger("apprise")
     logger.addHandler(log)
     logger.setLevel(logging.DEBUG)
     try:
-        service = service_of(address)
+        service = load_notify_service(address)
     except ValueError as error:
-        raise NotSent(error) from None
+        raise NotificationNotSent(error) from None
     kind = {
         "succeeded": apprise.NotifyType.SUCCESS,
         "failed": apprise.NotifyType.FAILURE,
         "cancelled": apprise.NotifyType.WARNING,
     }[message.verdict]
     if not apprise.Apprise(service).notify(message.body, message.title, kind, apprise.NotifyFormat.TEXT):
-        raise NotSent(f"{service.service_name}: {_cause(log.buffer)}")
+        raise NotificationNotSent(f"{service.service_name}: {_failure_cause(log.buffer)}")
 
 
-def _cause(records: list[logging.LogRecord]) -> str:
+def _failure_cause(records: list[logging.LogRecord]) -> str:
     """Explain a failure by searching Apprise's log for known patterns, without quoting the log."""
     text = "\n".join(record.getMessage() for record in records)
     for pattern, cause in CAUSES.items():

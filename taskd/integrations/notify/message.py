@@ -9,15 +9,15 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.client.answers import Result
 from taskd.client.arrays import short_id
-from taskd.client.result_table import failure_lines, reason_of, retry_state_options
+from taskd.client.responses import Result
+from taskd.client.result_table import failure_lines, failure_reason, retry_state_options
 from taskd.core.tasks.spec import FAILED_STATES
 
 REASONS_MAX = 3  # per array
 TASKS_MAX = 10  # Maximum number of unsuccessful tasks listed in one message.
 LINE_CHARS_MAX = 300
-_FAILED_WORDS = frozenset(state.word for state in FAILED_STATES)
+_FAILED_STATE_NAMES = frozenset(state.display_name for state in FAILED_STATES)
 
 Verdict = Literal["succeeded", "failed", "cancelled"]
 
@@ -43,51 +43,56 @@ class NotifyMessage(Struct, frozen=True):
     verdict: Verdict
 
 
-def message_of(subject: MessageSubject, results: Iterable[Result], *, only_failures: bool) -> NotifyMessage | None:
+def compose_message(subject: MessageSubject, results: Iterable[Result], *, only_failures: bool) -> NotifyMessage | None:
     """Return the notification, or None if there is nothing to report.
 
     `results` contains each task, and each array followed by its array tasks.
     """
     tasks: list[Result] = []
-    entries = defaultdict[str, list[Result]](list)  # by array ID
+    array_tasks = defaultdict[str, list[Result]](list)  # by array ID
     for result in results:
         if result.index is None:
             tasks.append(result)
         else:
-            entries[tasks[-1].id].append(result)
+            array_tasks[tasks[-1].id].append(result)
     # An array is counted as its individual tasks.
-    units = [unit for task in tasks for unit in entries.get(task.id, [task])]
+    units = [unit for task in tasks for unit in array_tasks.get(task.id, [task])]
     # A skipped step, such as one that runs only after a failure, adds nothing to the outcome of its cause.
     causes = [task for task in tasks if not (subject.is_self_contained and task.reason_code == "dependency")]
-    verdict = _verdict(causes, entries)
+    verdict = _overall_verdict(causes, array_tasks)
     # A sweep remains cancelled after a partial retry, but the outcome of that retry is still worth reporting.
-    news: list[Result] = []
+    reportable: list[Result] = []
     for task in causes:
-        retried = _uncancelled_retry(task, entries.get(task.id, ()))
-        news += retried or [task]
-    if _is_cancelled_by_owner(news) or (only_failures and not any(map(_is_unexpected, news))):
+        retried = _uncancelled_retry(task, array_tasks.get(task.id, ()))
+        reportable += retried or [task]
+    if _is_cancelled_by_owner(reportable) or (only_failures and not any(map(_is_unexpected, reportable))):
         return None
-    counts = _counts(units) if len(units) > 1 else _state(units[0])
-    lines = [counts, *_reasons(tasks, entries), "", *_next_commands(subject, tasks, bool(entries), verdict)]
-    body = "\n".join(_shortened(line) for line in lines)
-    return NotifyMessage(_shortened(f"taskd: {subject.title}: {counts}"), body, verdict)
+    counts = _format_counts(units) if len(units) > 1 else _format_state(units[0])
+    lines = [
+        counts,
+        *_reason_lines(tasks, array_tasks),
+        "",
+        *_next_commands(subject, tasks, bool(array_tasks), verdict),
+    ]
+    body = "\n".join(_sanitize_line(line) for line in lines)
+    return NotifyMessage(_sanitize_line(f"taskd: {subject.title}: {counts}"), body, verdict)
 
 
-def _verdict(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> Verdict:
+def _overall_verdict(tasks: Sequence[Result], array_tasks: dict[str, list[Result]]) -> Verdict:
     # Use an array's tasks, because the array's own state is "failed" even if one of them was merely cancelled.
-    states = {unit.state for task in tasks for unit in entries.get(task.id, [task])}
-    if states & _FAILED_WORDS:
+    states = {unit.state for task in tasks for unit in array_tasks.get(task.id, [task])}
+    if states & _FAILED_STATE_NAMES:
         return "failed"
     states.update(task.state for task in tasks)  # A cancelled sweep has no results for its unmaterialized tasks.
     return "succeeded" if states == {"succeeded"} else "cancelled"
 
 
-def _uncancelled_retry(array: Result, entries: Sequence[Result]) -> list[Result]:
+def _uncancelled_retry(array: Result, array_tasks: Sequence[Result]) -> list[Result]:
     """Return the tasks of `array` if it is a sweep's latest retry and none of them was cancelled, else []."""
-    own = [entry for entry in entries if entry.array == array.id]
-    is_newest_retry = not array.retried_as and len(own) < len(entries)
-    was_cancelled = any(entry.state == "cancelled" for entry in own)
-    return own if is_newest_retry and not was_cancelled else []
+    retry_tasks = [task for task in array_tasks if task.array == array.id]
+    is_newest_retry = not array.retried_as and len(retry_tasks) < len(array_tasks)
+    was_cancelled = any(task.state == "cancelled" for task in retry_tasks)
+    return retry_tasks if is_newest_retry and not was_cancelled else []
 
 
 def _is_cancelled_by_owner(tasks: Sequence[Result]) -> bool:
@@ -102,23 +107,23 @@ def _is_unexpected(task: Result) -> bool:
     return task.state != "succeeded"
 
 
-def _counts(results: Sequence[Result]) -> str:
-    return ", ".join(f"{count:,} {state}" for state, count in Counter(map(_state, results)).most_common())
+def _format_counts(results: Sequence[Result]) -> str:
+    return ", ".join(f"{count:,} {state}" for state, count in Counter(map(_format_state, results)).most_common())
 
 
-def _state(result: Result) -> str:
+def _format_state(result: Result) -> str:
     return result.state.replace("_", " ")
 
 
-def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[str]:
+def _reason_lines(tasks: Sequence[Result], array_tasks: dict[str, list[Result]]) -> list[str]:
     """Explain why tasks did not succeed, for at most TASKS_MAX tasks. `array_tasks` is keyed by array ID."""
     by_task = []
     for task in sorted(tasks, key=lambda task: task.state == "cancelled"):  # Causes come before their effects.
-        reasons = failure_lines(entries.get(task.id, ()), REASONS_MAX)
+        reasons = failure_lines(array_tasks.get(task.id, ()), REASONS_MAX)
         # For a single array without its own reason, the counts line already shows the state.
-        is_in_counts = len(tasks) == 1 and task.id in entries and not task.reason_code
+        is_in_counts = len(tasks) == 1 and task.id in array_tasks and not task.reason_code
         if not reasons and task.state != "succeeded" and not is_in_counts:
-            reasons = [reason_of(task) or _state(task)]
+            reasons = [failure_reason(task) or _format_state(task)]
         prefix = f"{task.name or short_id(task.id)}: " if len(tasks) > 1 else ""
         if reasons:
             by_task.append([prefix + reason for reason in reasons])
@@ -131,32 +136,32 @@ def _reasons(tasks: Sequence[Result], entries: dict[str, list[Result]]) -> list[
 def _next_commands(subject: MessageSubject, tasks: Sequence[Result], has_array: bool, verdict: Verdict) -> list[str]:
     """Return lines that suggest commands to inspect the tasks, fetch their files, and retry them."""
     if len(tasks) == 1:
-        which = short_id(tasks[0].id)
+        selector = short_id(tasks[0].id)
         if has_array:
-            look = f"taskd results {which}"
+            inspect_command = f"taskd results {selector}"
         elif tasks[0].attempts:
-            look = f"taskd logs {which}"
+            inspect_command = f"taskd logs {selector}"
         else:
-            look = f"taskd show {which}"
+            inspect_command = f"taskd show {selector}"
     elif subject.run:
-        which = f"--label {shlex.quote(f'run={subject.run}')}"
-        look = f"taskd list {which}"
+        selector = f"--label {shlex.quote(f'run={subject.run}')}"
+        inspect_command = f"taskd list {selector}"
     else:
-        which = "--owner me"
-        look = f"taskd list {which}"
-    commands = [f"Details: {look}"]
+        selector = "--owner me"
+        inspect_command = f"taskd list {selector}"
+    commands = [f"Details: {inspect_command}"]
     if len(tasks) == 1 and tasks[0].files:
-        commands.append(f"Get the files: taskd fetch {which}")
+        commands.append(f"Get the files: taskd fetch {selector}")
     selects_only_these_tasks = len(tasks) == 1 or bool(subject.run)
     # A task whose dependency condition failed would be cancelled again if retried.
     was_skipped = verdict == "cancelled" and all(task.is_success or task.reason_code == "dependency" for task in tasks)
     if verdict != "succeeded" and not was_skipped and selects_only_these_tasks:
         states = retry_state_options(tasks) if len(tasks) > 1 else ""
-        commands.append(f"Run again: taskd retry {which}{states}")
+        commands.append(f"Run again: taskd retry {selector}{states}")
     return commands
 
 
-def _shortened(line: str) -> str:
+def _sanitize_line(line: str) -> str:
     """Truncate a line and blank out unprintable characters, because reasons come from task output."""
     printable = "".join(char if char.isprintable() else " " for char in line[:LINE_CHARS_MAX])
     return printable + "…" if len(line) > LINE_CHARS_MAX else printable

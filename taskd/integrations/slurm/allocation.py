@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
-CHECK_S = 0.05  # How often the first waiting step checks for free resources.
+POLL_S = 0.05  # How often the first waiting step checks for free resources.
 
 
 class JobAllocation(NamedTuple):
@@ -29,7 +29,7 @@ class JobAllocation(NamedTuple):
     gpu_variables: Sequence[str] = ()  # the GPU_VARIABLES that were set when the job started
 
     @classmethod
-    def of_this_job(cls) -> JobAllocation:
+    def from_environment(cls) -> JobAllocation:
         """Read the allocation from the job wrapper's environment."""
         environ = os.environ
         cpus = int(environ["SLURM_CPUS_ON_NODE"])
@@ -80,7 +80,7 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
     # use a different lock.
     with _locked(f"{directory}/waiting-{demand.cpus}-{demand.gpus}-{demand.memory_bytes}"):
         while (share := _try_to_acquire(directory, allocation, demand)) is None:
-            time.sleep(CHECK_S)
+            time.sleep(POLL_S)
     return share
 
 
@@ -100,9 +100,9 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
         number = int(os.pread(counter, 20, 0) or 0)
         os.pwrite(counter, b"%d" % (number + 1), 0)
         share = StepShare(number, demand.cpus, free_gpus[: demand.gpus], demand.memory_bytes)
-        held = os.open(f"{directory}/shares/{number}", os.O_WRONLY | os.O_CREAT, 0o600)  # Never closed.
-        fcntl.flock(held, fcntl.LOCK_EX)
-        os.write(held, json.dumps(share).encode())
+        lock_fd = os.open(f"{directory}/shares/{number}", os.O_WRONLY | os.O_CREAT, 0o600)  # Never closed.
+        fcntl.flock(lock_fd, fcntl.LOCK_EX)
+        os.write(lock_fd, json.dumps(share).encode())
         return share
 
 

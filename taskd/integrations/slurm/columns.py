@@ -11,7 +11,7 @@ from taskd.integrations.slurm import values
 from taskd.integrations.slurm.dependencies import PREFIXES
 from taskd.integrations.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE
 from taskd.integrations.slurm.jobs import PENDING, Job
-from taskd.integrations.slurm.output_files import file_name
+from taskd.integrations.slurm.output_files import expand_pattern
 
 NULL = "(null)"
 NOT_AVAILABLE = "N/A"
@@ -68,7 +68,7 @@ def array_number(job: Job) -> str:
 def array_index(job: Job) -> str:
     """Format an array task's index, or the indexes of pending tasks and their limit, such as 8-300%20."""
     limit = f"%{job.max_concurrent}" if job.max_concurrent else ""
-    return values.ranges_text(job.indexes) + limit if job.indexes else NOT_AVAILABLE
+    return values.format_ranges(job.indexes) + limit if job.indexes else NOT_AVAILABLE
 
 
 def name(job: Job) -> str:
@@ -114,7 +114,7 @@ def priority(job: Job) -> str:
 
 
 def state(job: Job) -> str:
-    return job.slurm_state.word
+    return job.slurm_state.name
 
 
 def state_code(job: Job) -> str:
@@ -215,7 +215,7 @@ def _stream_file(job: Job, variable: str) -> str:
         variables |= {"SLURM_ARRAY_JOB_ID": array_number(job), "SLURM_ARRAY_TASK_ID": array_index(job)}
     if job.worker_name:
         variables["SLURMD_NODENAME"] = job.worker_name
-    return os.path.join(job.directory, file_name(job.env[variable], variables))
+    return os.path.join(job.directory, expand_pattern(job.env[variable], variables))
 
 
 # -- Resources ---------------------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ def cpus_per_task(job: Job) -> str:
 
 
 def memory(job: Job) -> str:
-    return values.size_text(job.resources.get("memory", 0))
+    return values.format_size(job.resources.get("memory", 0))
 
 
 def gres(job: Job) -> str:
@@ -264,11 +264,11 @@ def memory_peak(job: Job) -> str:
 
 
 def cpu_used(job: Job) -> str:
-    return values.duration_text(job.cpu_s)
+    return values.format_duration(job.cpu_s)
 
 
 def cpu_reserved(job: Job) -> str:
-    return values.duration_text(int(cpu_reserved_seconds(job)))
+    return values.format_duration(int(cpu_reserved_seconds(job)))
 
 
 def cpu_reserved_seconds(job: Job) -> str:
@@ -279,31 +279,31 @@ def cpu_reserved_seconds(job: Job) -> str:
 
 
 def submit_time(job: Job) -> str:
-    return values.instant_text(job.submitted)
+    return values.format_time(job.submitted)
 
 
 def eligible_time(job: Job) -> str:
     """Format the earliest time the job may start: its --begin time, or else its submission time."""
-    return values.instant_text(job.not_before or job.submitted)
+    return values.format_time(job.not_before or job.submitted)
 
 
 def start_time(job: Job) -> str:
-    return values.instant_text(job.started)
+    return values.format_time(job.started)
 
 
 def end_time(job: Job) -> str:
-    return values.instant_text(job.finished)
+    return values.format_time(job.finished)
 
 
 def expected_start(job: Job) -> str:
     """Format the job's start time, or else its --begin time. taskd does not predict start times."""
-    return values.instant_text(job.started or job.not_before, NOT_AVAILABLE)
+    return values.format_time(job.started or job.not_before, NOT_AVAILABLE)
 
 
 def expected_end(job: Job) -> str:
     """Format the job's finish time, or else the time when it will reach its time limit."""
     limit_utc = job.started + job.timeout if job.started and job.timeout else None
-    return values.instant_text(job.finished or limit_utc, NOT_AVAILABLE)
+    return values.format_time(job.finished or limit_utc, NOT_AVAILABLE)
 
 
 def elapsed_s(job: Job) -> int:
@@ -316,19 +316,19 @@ def elapsed_seconds(job: Job) -> str:
 
 
 def elapsed(job: Job) -> str:
-    return values.duration_text(elapsed_s(job))
+    return values.format_duration(elapsed_s(job))
 
 
 def elapsed_short(job: Job) -> str:
-    return values.duration_text(elapsed_s(job), is_short=True)
+    return values.format_duration(elapsed_s(job), is_short=True)
 
 
 def time_limit(job: Job) -> str:
-    return values.duration_text(job.timeout) if job.timeout else "UNLIMITED"
+    return values.format_duration(job.timeout) if job.timeout else "UNLIMITED"
 
 
 def time_limit_short(job: Job) -> str:
-    return values.duration_text(job.timeout, is_short=True) if job.timeout else "UNLIMITED"
+    return values.format_duration(job.timeout, is_short=True) if job.timeout else "UNLIMITED"
 
 
 def time_limit_minutes(job: Job) -> str:
@@ -336,9 +336,9 @@ def time_limit_minutes(job: Job) -> str:
 
 
 def time_left(job: Job) -> str:
-    return values.duration_text(job.timeout - elapsed_s(job), is_short=True) if job.timeout else "UNLIMITED"
+    return values.format_duration(job.timeout - elapsed_s(job), is_short=True) if job.timeout else "UNLIMITED"
 
 
-def nothing(job: Job) -> str:
+def blank(job: Job) -> str:
     """Placeholder for columns that taskd does not support (such as reservations) or does not measure."""
     return ""

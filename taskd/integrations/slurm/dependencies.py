@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from taskd.integrations.slurm.job_ids import job_id
+from taskd.integrations.slurm.job_ids import parse_job_id
 
 # Maps each Slurm dependency type to its prefix in a task's `after` field.
 PREFIXES = {"afterok": "", "afterany": "any:", "afternotok": "failed:"}
@@ -12,7 +12,7 @@ _ADVICE = {
     "after": "use afterany to wait for that job to finish, or --begin for a start time",
     "aftercorr": "use afterok to wait for the whole array, or afterok:JOB_INDEX for one array task",
 }
-_FORMS = "use afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
+_SYNTAX_ADVICE = "use afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
 
 
 class JobDependencies(NamedTuple):
@@ -26,7 +26,7 @@ class JobDependencies(NamedTuple):
     is_singleton: bool
 
 
-def dependencies(text: str) -> JobDependencies:
+def parse_dependencies(text: str) -> JobDependencies:
     """Parse a --dependency value such as `afterok:12:13,singleton`. Raises ValueError."""
     if "?" in text:
         raise ValueError("a job waits for all its dependencies: separate them with commas instead of ?")
@@ -43,6 +43,6 @@ def dependencies(text: str) -> JobDependencies:
         elif kind.lower() in PREFIXES and any(jobs):
             prefix = PREFIXES[kind.lower()]
         else:
-            raise ValueError(f"{kind} is not supported: {_ADVICE[kind]}" if kind in _ADVICE else _FORMS)
-        after += [prefix + reference for job in filter(None, jobs) for reference in job_id(job).references()]
+            raise ValueError(f"{kind} is not supported: {_ADVICE[kind]}" if kind in _ADVICE else _SYNTAX_ADVICE)
+        after += [prefix + reference for job in filter(None, jobs) for reference in parse_job_id(job).references()]
     return JobDependencies(after, is_singleton)

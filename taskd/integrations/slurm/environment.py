@@ -10,20 +10,20 @@ from typing import Any, NamedTuple
 from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.allocation import GPU_VARIABLES
-from taskd.integrations.slurm.parser import GivenOptions, Option
+from taskd.integrations.slurm.parser import Option, OptionValues
 from taskd.integrations.slurm.resources import ResourceRequest
 
 # A job gets these variables from its worker, even if the submitter inherited them from another job or task.
-_OF_THE_WORKER = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
+_WORKER_VARIABLES = re.compile(r"TASKD_.*|PMI_(FD|RANK|SIZE)|GPU_DEVICE_ORDINAL|" + "|".join(GPU_VARIABLES))
 # These describe the submitting job, its resources and its step. A job submitted from within a job gets its own values,
 # and stale ones would mislead it. As in Slurm, it does inherit SLURM_ARRAY_* and user-defined variables.
-_OF_ANOTHER_JOB = re.compile(
+_PARENT_JOB_VARIABLES = re.compile(
     r"SRUN_.*|SLURM_(JOB|STEP|MEM|CPUS|GPUS?|NTASKS|THREADS)_.*|SLURM_(STEPID|GPUS|NPROCS)|"
     + "|".join(opt.STEP_VARIABLES.values())
 )
 
 # Variables that hold an option's value verbatim.
-_REPEATED: dict[Option[Any], str] = {
+_OPTION_VARIABLES: dict[Option[Any], str] = {
     opt.ACCOUNT: "SLURM_JOB_ACCOUNT",
     opt.QOS: "SLURM_JOB_QOS",
     opt.COMMENT: "SLURM_JOB_COMMENT",
@@ -42,7 +42,7 @@ _REPEATED: dict[Option[Any], str] = {
     opt.GPUS_PER_TASK: "SLURM_GPUS_PER_TASK",
     opt.GPU_BIND: "SLURM_GPU_BIND",
 }
-_IN_MEBIBYTES = {
+_MEBIBYTE_VARIABLES = {
     opt.MEM: "SLURM_MEM_PER_NODE",
     opt.MEM_PER_CPU: "SLURM_MEM_PER_CPU",
     opt.MEM_PER_GPU: "SLURM_MEM_PER_GPU",
@@ -56,42 +56,42 @@ class Export(NamedTuple):
     variables: dict[str, str]
 
 
-def export_of(text: str, environ: Mapping[str, str]) -> Export:
+def parse_export(text: str, environ: Mapping[str, str]) -> Export:
     """Parse an --export value. Quoted commas are part of a variable's value."""
     items = re.findall(r"""(?:"[^"]*"|'[^']*'|[^,])+""", text)
     variables = {}
     for name, equals, value in (item.partition("=") for item in items):
         if equals:
-            variables[name] = _unquoted(value)
+            variables[name] = _unquote(value)
         elif name in environ:
             variables[name] = environ[name]
     return Export(not items or "ALL" in map(str.upper, items), variables)
 
 
-def _unquoted(value: str) -> str:
-    for mark in ('"', "'"):
-        if len(value) > 1 and value.startswith(mark) and value.endswith(mark):
+def _unquote(value: str) -> str:
+    for quote in ('"', "'"):
+        if len(value) > 1 and value.startswith(quote) and value.endswith(quote):
             return value[1:-1]
     return value
 
 
-def of_submitter(environ: Mapping[str, str]) -> dict[str, str]:
+def inheritable_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the submitter's variables that a job may inherit."""
-    inherited = {name: value for name, value in environ.items() if not _OF_THE_WORKER.fullmatch(name)}
+    inherited = {name: value for name, value in environ.items() if not _WORKER_VARIABLES.fullmatch(name)}
     if "TASKD_TASK_DIR" in environ:
         inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task finishes.
         # These refer to directories on the submitting task's worker.
         for name in ("APPTAINER_MOUNT", "APPTAINER_HOME"):
             inherited.pop(name, None)
     if "SLURM_JOB_ID" in environ:
-        return {name: value for name, value in inherited.items() if not _OF_ANOTHER_JOB.fullmatch(name)}
+        return {name: value for name, value in inherited.items() if not _PARENT_JOB_VARIABLES.fullmatch(name)}
     return inherited
 
 
-def of_options(options: GivenOptions, resources: ResourceRequest) -> dict[str, str]:
+def variables_from_options(options: OptionValues, resources: ResourceRequest) -> dict[str, str]:
     """Return the SLURM_* variables that are known at submission, except the job name and partition."""
-    variables = {name: options.text(option) for option, name in _REPEATED.items() if options.text(option)}
-    for option, name in _IN_MEBIBYTES.items():
+    variables = {name: options.text(option) for option, name in _OPTION_VARIABLES.items() if options.text(option)}
+    for option, name in _MEBIBYTE_VARIABLES.items():
         if size := options.get(option):
             variables[name] = str(size >> 20)
     if resources.tasks:

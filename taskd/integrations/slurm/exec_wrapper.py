@@ -13,17 +13,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
-IGNORED = signal.SIGPIPE, signal.SIGXFSZ  # The command would otherwise inherit SIG_IGN for these.
+PYTHON_IGNORED_SIGNALS = signal.SIGPIPE, signal.SIGXFSZ  # The command would otherwise inherit SIG_IGN for these.
 
 
 def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]] = (), **options: Any) -> int:
     """Start the command and return its PID. Blocks all signals in the wrapper. Raises OSError."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    options |= {"file_actions": file_actions, "setsigmask": (), "setsigdef": IGNORED}
+    options |= {"file_actions": file_actions, "setsigmask": (), "setsigdef": PYTHON_IGNORED_SIGNALS}
     return os.posix_spawnp(argv[0], [*argv], os.environ, **options)
 
 
-def end_like(status: int) -> NoReturn:
+def exit_with_status(status: int) -> NoReturn:
     """Exit with code `status` or, if it is negative, die from signal -`status` without a second core dump."""
     if status < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -22,33 +22,33 @@ from taskd.integrations.slurm import environment, job_submission
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.mail import notification_fields
-from taskd.integrations.slurm.parser import GivenOptions, read_variables
+from taskd.integrations.slurm.parser import OptionValues, read_variables
 
 SILENCE_S = 1.0  # After this long without output, srun checks whether the job is still pending.
 INPUT_WAIT_S = 2.0  # A pipe that is idle for this long is not treated as input. ssh and cron leave such pipes open.
 INPUT_BYTES_MAX = 16 << 20
 
 
-def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[str]) -> int:
+def run_as_job(cli_options: OptionValues, arguments: Sequence[str], command: Sequence[str]) -> int:
     """Submit a job that runs srun with the same `arguments`, relay its output or terminal, and return its exit code.
 
     The job is cancelled if this process is interrupted, or if its output pipe is closed.
     """
-    variables = environment.of_submitter(os.environ)
-    options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, given)
-    options.update(given, opt.ALTERNATIVES)
+    variables = environment.inheritable_variables(os.environ)
+    options = read_variables(opt.SRUN_VARIABLES_OUTSIDE_JOB, variables, cli_options)
+    options.update(cli_options, opt.ALTERNATIVES)
     has_terminal = bool(options.get(opt.PTY))
-    task = _task_of(options, command, has_terminal=has_terminal)
+    task = _build_task(options, command, has_terminal=has_terminal)
     if has_terminal:
         script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
     else:
-        script = _script(arguments, b"" if opt.INPUT in options else _read_input())
-    job = job_submission.input_of(options, script, (), variables)
+        script = _build_script(arguments, b"" if opt.INPUT in options else _read_input())
+    job = job_submission.build_input(options, script, (), variables)
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _interrupt)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, _interrupt)
     with connect() as transport:
-        task = job_submission.after_earlier_jobs(transport, task, options)
+        task = job_submission.add_singleton_dependencies(transport, task, options)
         job_submission.check_machines(transport, task, "srun")
         if immediate_s := options.get(opt.IMMEDIATE):
             task["deadline"] = immediate_s
@@ -67,17 +67,17 @@ def run_as_job(given: GivenOptions, arguments: Sequence[str], command: Sequence[
             print(f"srun: job {job_number} was cancelled", file=sys.stderr, flush=True)
             raise
 
-    has_failed_by_itself = result["state"] == "failed" and result["exit_code"]
-    if result["state"] != "succeeded" and not has_failed_by_itself:
+    has_exited_nonzero = result["state"] == "failed" and result["exit_code"]
+    if result["state"] != "succeeded" and not has_exited_nonzero:
         state = result["state"].replace("_", " ")
         print(f"srun: error: job {job_number}: {state}. {result['reason']}".rstrip(". "), file=sys.stderr)
     return job_submission.exit_code(result) or (0 if is_complete else 1)
 
 
-def _task_of(options: GivenOptions, command: Sequence[str], *, has_terminal: bool) -> Json:
+def _build_task(options: OptionValues, command: Sequence[str], *, has_terminal: bool) -> Json:
     """Build the task for a foreground job: like sbatch's, but never retried if its worker is lost."""
     name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
-    task = job_submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
+    task = job_submission.build_task(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
         task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
     if has_terminal:
@@ -109,7 +109,7 @@ def _read_input() -> bytes:
     return data
 
 
-def _script(arguments: Sequence[str], standard_input: bytes) -> str:
+def _build_script(arguments: Sequence[str], standard_input: bytes) -> str:
     """Return a job script that runs srun with these arguments and this input."""
     from base64 import encodebytes
 
@@ -124,18 +124,18 @@ def _print_output(transport: Transport, task_id: str, job_number: int, *, is_qui
     files = {"stdout": sys.stdout.buffer, "stderr": sys.stderr.buffer}
     should_explain = not is_quiet
     is_complete = True
-    for part in follow_output(transport, task_id, list(files), silence_s=SILENCE_S):
-        if part is not None:
-            if part.missing:
-                job_submission.warn("srun", f"{part.missing:,} bytes of output are missing: pass --output=FILE")
+    for chunk in follow_output(transport, task_id, list(files), silence_s=SILENCE_S):
+        if chunk is not None:
+            if chunk.missing:
+                job_submission.warn("srun", f"{chunk.missing:,} bytes of output are missing: pass --output=FILE")
                 is_complete = False
-            files[part.stream].write(part.data)
-            files[part.stream].flush()
+            files[chunk.stream].write(chunk.data)
+            files[chunk.stream].flush()
         elif should_explain:
-            why = json.loads(transport.request(endpoints.explain(task_id)))
-            if why["state"] in ("queued", "waiting", "scheduled"):
-                print(f"srun: job {job_number} queued and waiting: {why['text']}", file=sys.stderr, flush=True)
-            elif why["state"] == "assigned":
+            explanation = json.loads(transport.request(endpoints.explain(task_id)))
+            if explanation["state"] in ("queued", "waiting", "scheduled"):
+                print(f"srun: job {job_number} queued and waiting: {explanation['text']}", file=sys.stderr, flush=True)
+            elif explanation["state"] == "assigned":
                 continue  # Its worker may still reject it.
         should_explain = False
     return is_complete

@@ -21,24 +21,24 @@ class GenericResource(NamedTuple):
     amount: int
 
 
-def generic_resources(text: str) -> list[GenericResource]:
+def parse_gres(text: str) -> list[GenericResource]:
     """Parse a --gres value such as `gpu:a100:2,fpga`. Raises ValueError."""
     if text.lower() == "none":
         return []
-    return [_generic_resource(re.sub("^gres[/:]", "", item)) for item in values.words(text)]
+    return [_parse_resource(re.sub("^gres[/:]", "", item)) for item in values.split_commas(text)]
 
 
-def gpus(text: str) -> list[GenericResource]:
+def parse_gpus(text: str) -> list[GenericResource]:
     """Parse a --gpus value such as `2` or `a100:2`. Raises ValueError."""
-    return [_generic_resource(f"{GPU}:{item}") for item in values.words(text)]
+    return [_parse_resource(f"{GPU}:{item}") for item in values.split_commas(text)]
 
 
-def _generic_resource(text: str) -> GenericResource:
+def _parse_resource(text: str) -> GenericResource:
     """Parse NAME[:MODEL][:COUNT], such as `gpu:a100:2`. Raises ValueError."""
     name, *parts = re.split("[:=]", text.strip())
     amount = re.fullmatch(r"([0-9]{1,9})([KMG]?)", parts[-1].upper()) if parts else None
     models = parts[:-1] if amount else parts
-    are_names_valid = all(re.fullmatch(r"\w(?:[\w.-]*\w)?", word, re.ASCII) for word in (name, *models))
+    are_names_valid = all(re.fullmatch(r"\w(?:[\w.-]*\w)?", part, re.ASCII) for part in (name, *models))
     if len(models) > 1 or not are_names_valid:
         raise ValueError("specify a count and an optional type, such as --gpus=2 or --gres=gpu:a100:2")
     count = int(amount[1]) * _SUFFIXES[amount[2]] if amount else 1
@@ -54,7 +54,7 @@ class GpuBinding(NamedTuple):
     kind: str = "none"
     numbers: Sequence[int] = ()
 
-    def of_task(self, task: int, devices: Sequence[str]) -> list[str]:
+    def devices_for_task(self, task: int, devices: Sequence[str]) -> list[str]:
         """Select one task's GPUs from the step's `devices`. Raises IndexError.
 
         With `per_task:N` each task gets N GPUs, and with `single:N` N tasks share each GPU. `map_gpu` lists a GPU index
@@ -72,14 +72,14 @@ class GpuBinding(NamedTuple):
         return [device for bit, device in enumerate(devices) if number >> bit & 1]
 
 
-def gpu_binding(text: str) -> GpuBinding:
+def parse_gpu_binding(text: str) -> GpuBinding:
     """Parse a --gpu-bind value. Raises ValueError."""
-    kind, _, listed = text.lower().removeprefix("verbose").lstrip(",").removesuffix(",verbose").partition(":")
+    kind, _, argument = text.lower().removeprefix("verbose").lstrip(",").removesuffix(",verbose").partition(":")
     if kind in ("", "none", "closest"):  # Tasks are not bound to CPUs, so no GPU is closer than another.
         return GpuBinding()
-    if kind in ("per_task", "single") and listed.isdecimal() and int(listed):
-        return GpuBinding(kind, [int(listed)])
-    items = [re.fullmatch(r"(0x[0-9a-f]+|[0-9a-f]+)(?:\*([0-9]{1,4}))?", item) for item in listed.split(",")]
+    if kind in ("per_task", "single") and argument.isdecimal() and int(argument):
+        return GpuBinding(kind, [int(argument)])
+    items = [re.fullmatch(r"(0x[0-9a-f]+|[0-9a-f]+)(?:\*([0-9]{1,4}))?", item) for item in argument.split(",")]
     numbers: list[int] = []
     for item in items:
         if item is None or kind not in ("map_gpu", "mask_gpu"):

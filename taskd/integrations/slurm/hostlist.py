@@ -19,14 +19,14 @@ def expand(text: str) -> list[str]:
     for pattern in re.findall(item, text):
         names = [""]
         for part in re.split(r"(\[.*?\])", pattern):
-            endings = _numbers(part[1:-1]) if part.startswith("[") else [part]
-            _check_count(len(hosts) + len(names) * len(endings))
-            names = [name + ending for name in names for ending in endings]
+            suffixes = _expand_numbers(part[1:-1]) if part.startswith("[") else [part]
+            _check_count(len(hosts) + len(names) * len(suffixes))
+            names = [name + suffix for name in names for suffix in suffixes]
         hosts += names
     return hosts
 
 
-def _numbers(text: str) -> list[str]:
+def _expand_numbers(text: str) -> list[str]:
     """Expand ranges such as `08-10,15`, preserving leading zeros. Raises ValueError."""
     numbers: list[str] = []
     for part in text.split(","):
@@ -50,22 +50,22 @@ def _check_count(count: int) -> None:
 def compress(hosts: Iterable[str]) -> str:
     """Format hosts as a host list, in order, merging adjacent names that differ only in their trailing number."""
     items = []
-    for (prefix, has_number), names in groupby(hosts, key=_prefix):
-        endings = [name.removeprefix(prefix) for name in names]
-        if has_number and len(endings) > 1:
-            items.append(f"{prefix}[{_ranges(endings)}]")
+    for (prefix, has_number), names in groupby(hosts, key=_split_prefix):
+        suffixes = [name.removeprefix(prefix) for name in names]
+        if has_number and len(suffixes) > 1:
+            items.append(f"{prefix}[{_compress_numbers(suffixes)}]")
         else:
-            items += [prefix + ending for ending in endings]
+            items += [prefix + suffix for suffix in suffixes]
     return ",".join(items)
 
 
-def _prefix(name: str) -> tuple[str, bool]:
+def _split_prefix(name: str) -> tuple[str, bool]:
     """Return the name without its trailing digits, and whether it had any."""
     prefix = name.rstrip("0123456789")
     return prefix, prefix != name
 
 
-def _ranges(numbers: list[str]) -> str:
+def _compress_numbers(numbers: list[str]) -> str:
     """Collapse consecutive numbers into ranges; the inverse of `_expand_numbers`."""
     runs: list[list[str]] = []
     successor = None  # the number that would continue the last run
@@ -75,10 +75,10 @@ def _ranges(numbers: list[str]) -> str:
         run = runs[-1]
         run.append(number)
         successor = str(int(number) + 1).zfill(len(run[0]))
-    return ",".join(map(_run_text, runs))
+    return ",".join(map(_format_run, runs))
 
 
-def _run_text(run: list[str]) -> str:
+def _format_run(run: list[str]) -> str:
     if len(run) == 1:
         return run[0]
     return f"{run[0]}-{run[-1]}"

@@ -20,16 +20,16 @@ from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from taskd.integrations.slurm.allocation import JobAllocation
-from taskd.integrations.slurm.exec_wrapper import end_like, spawn
+from taskd.integrations.slurm.exec_wrapper import exit_with_status, spawn
 from taskd.integrations.slurm.installation import write_commands
 from taskd.integrations.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
-from taskd.integrations.slurm.output_files import OutputFiles, file_name, without_inherited_array
+from taskd.integrations.slurm.output_files import OutputFiles, expand_pattern, without_inherited_array
 from taskd.util.system import job_processes
-from taskd.util.system.programs import status_of, why_not_started
+from taskd.util.system.programs import exec_error_message, exit_code_for_exec_error
 
 CLUSTER_NAME = "taskd"
 SHARED_TMPDIR = "/tmp"  # noqa: S108 # only used to create a private subdirectory
-COPIED_BYTES_MAX = 1 << 20  # How much of the tail of each output file is copied for `taskd logs`.
+LOG_TAIL_BYTES_MAX = 1 << 20  # How much of the tail of each output file is copied for `taskd logs`.
 LIMIT_MARGIN_S = 5.0  # The worker's timer starts slightly before this process does.
 # Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs on a machine would share the first cores.
 MPI_DEFAULTS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
@@ -38,8 +38,8 @@ MPI_DEFAULTS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_de
 def main(_: list[str]) -> NoReturn:
     """Run the job described on standard input."""
     with _private_tmpdir() as tmpdir:
-        status = _run(tmpdir)
-    end_like(status)
+        status = _run_job(tmpdir)
+    exit_with_status(status)
 
 
 @contextmanager
@@ -66,7 +66,7 @@ def _private_tmpdir() -> Iterator[str]:
             rmtree(path, ignore_errors=True)
 
 
-def _run(tmpdir: str) -> int:
+def _run_job(tmpdir: str) -> int:
     """Read the job from standard input, prepare its directory, variables and streams, and run its script.
 
     Returns the script's exit code, or its negated signal number.
@@ -76,10 +76,10 @@ def _run(tmpdir: str) -> int:
     task_directory = os.environ["TASKD_TASK_DIR"]
     state_directory = job_processes.state_directory(task_directory)
     write_commands(f"{state_directory}/bin")
-    allocation = JobAllocation.of_this_job()
+    allocation = JobAllocation.from_environment()
     allocation.save(state_directory)
     script = _write_script(job.script, state_directory)
-    os.environ.update(_environment(job, allocation, f"{state_directory}/bin", tmpdir))
+    os.environ.update(_script_environment(job, allocation, f"{state_directory}/bin", tmpdir))
 
     # Streams are keyed by file descriptor: 0 is stdin, 1 is stdout, and 2 is stderr.
     paths = {1: _stream_path(OUTPUT_VARIABLE), 2: _stream_path(ERROR_VARIABLE)}
@@ -103,7 +103,7 @@ def _run(tmpdir: str) -> int:
     try:
         pid = spawn([script, *job.arguments], [(os.POSIX_SPAWN_DUP2, file, stream) for stream, file in files.items()])
     except OSError as error:
-        _fail(why_not_started(error, script), status_of(error), error_file)
+        _fail(exec_error_message(error, script), exit_code_for_exec_error(error), error_file)
 
     job_processes.write_pid_file(task_directory, "script", [pid])
     status = _wait_for_script(pid, job, started_at, error_file)
@@ -119,13 +119,17 @@ def _write_script(text: str, directory: str) -> str:
     return file.name
 
 
-def _environment(job: JobInput, allocation: JobAllocation, commands_directory: str, tmpdir: str) -> dict[str, str]:
+def _script_environment(
+    job: JobInput, allocation: JobAllocation, commands_directory: str, tmpdir: str
+) -> dict[str, str]:
     """Return the script's environment variables.
 
     Later sources override earlier ones: the worker, a login shell if requested, the submitter, and finally the
     variables that describe this job and its machine. The Slurm commands come first in PATH.
     """
-    of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))}
+    task_variables = {
+        name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "SLURMD_", "TASKD_"))
+    }
     variables = MPI_DEFAULTS | dict(os.environ)
     if job.needs_login:
         from taskd.integrations.slurm.login import login_environment
@@ -139,26 +143,26 @@ def _environment(job: JobInput, allocation: JobAllocation, commands_directory: s
     if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
         variables["BASH_ENV"] = _write_bash_env(commands_directory, variables.get("BASH_ENV", ""))
     variables["PWD"] = os.environ["PWD"]
-    return variables | of_task | _of_machine(allocation)
+    return variables | task_variables | _machine_variables(allocation)
 
 
-def _write_bash_env(commands_directory: str, earlier: str) -> str:
+def _write_bash_env(commands_directory: str, previous_bash_env: str) -> str:
     """Write a $BASH_ENV file that puts the Slurm commands back into PATH, and return its path.
 
     This is needed because Debian's /etc/profile resets PATH for `bash -l`. The file also restores and sources
     `previous_bash_env`.
     """
     with open(f"{commands_directory}/../bash_env", "x") as file:
-        file.write(f"PATH={shlex.quote(commands_directory)}:$PATH\nexport BASH_ENV={shlex.quote(earlier)}\n")
+        file.write(f"PATH={shlex.quote(commands_directory)}:$PATH\nexport BASH_ENV={shlex.quote(previous_bash_env)}\n")
         file.write('if [ -r "$BASH_ENV" ]; then . "$BASH_ENV"; fi\n')
     return file.name
 
 
-def _of_machine(allocation: JobAllocation) -> dict[str, str]:
+def _machine_variables(allocation: JobAllocation) -> dict[str, str]:
     """Return the variables that depend on where the job runs."""
     environ = os.environ
     host = allocation.host
-    fitting_tasks = max(1, allocation.cpus // max(1, int(environ.get("SLURM_CPUS_PER_TASK", "1"))))
+    default_task_count = max(1, allocation.cpus // max(1, int(environ.get("SLURM_CPUS_PER_TASK", "1"))))
     variables = {
         "ENVIRONMENT": "BATCH",
         "HOSTNAME": host,
@@ -173,7 +177,8 @@ def _of_machine(allocation: JobAllocation) -> dict[str, str]:
         "SLURM_JOB_GID": str(os.getgid()),
         "SLURM_JOB_CPUS_PER_NODE": str(allocation.cpus),
         # Open MPI and MPICH read their slot count from this variable.
-        "SLURM_TASKS_PER_NODE": environ.get("SLURM_NTASKS_PER_NODE") or environ.get("SLURM_NTASKS", str(fitting_tasks)),
+        "SLURM_TASKS_PER_NODE": environ.get("SLURM_NTASKS_PER_NODE")
+        or environ.get("SLURM_NTASKS", str(default_task_count)),
         "SLURM_JOB_NUM_NODES": "1",
         "SLURM_NNODES": "1",
         "SLURM_NODEID": "0",
@@ -204,22 +209,22 @@ def _stream_path(variable: str) -> str:
 
     Returns "" for an srun job, whose output goes to its submitter.
     """
-    return file_name(os.environ.get(variable, ""), without_inherited_array(os.environ))
+    return expand_pattern(os.environ.get(variable, ""), without_inherited_array(os.environ))
 
 
-def _set_limits(wanted: Mapping[str, int]) -> None:
+def _set_limits(soft_limits: Mapping[str, int]) -> None:
     """Apply the submitter's soft limits, capped at this machine's hard limits."""
-    for name, soft_limit in wanted.items():
+    for name, soft_limit in soft_limits.items():
         kind = vars(resource)[f"RLIMIT_{name}"]
         _, hard_limit = resource.getrlimit(kind)
         finite = [limit for limit in (soft_limit, hard_limit) if limit != resource.RLIM_INFINITY]
         resource.setrlimit(kind, (min(finite, default=resource.RLIM_INFINITY), hard_limit))
 
 
-def _fail(text: str, status: int, error_file: int) -> NoReturn:
+def _fail(message: str, status: int, error_file: int) -> NoReturn:
     """Write an error to the job's error file and to this process's stderr, and exit with `status`."""
     for file in {error_file, 2}:
-        os.write(file, os.fsencode(f"taskd: {text}\n"))
+        os.write(file, os.fsencode(f"taskd: {message}\n"))
     sys.exit(status)
 
 
@@ -245,7 +250,7 @@ def _wait_for_script(pid: int, job: JobInput, started_at: float, error_file: int
             if event.si_pid == os.getppid():
                 with suppress(OSError):
                     os.mknod(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))
-                _report_cancellation(error_file, is_time_up=time.monotonic() > limit_at - LIMIT_MARGIN_S)
+                _report_cancellation(error_file, is_timeout=time.monotonic() > limit_at - LIMIT_MARGIN_S)
         elif (exit_code := _reap_script(pid)) is not None:
             return exit_code
 
@@ -264,10 +269,10 @@ def _reap_script(pid: int) -> int | None:
     return None
 
 
-def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:
+def _report_cancellation(error_file: int, *, is_timeout: bool) -> None:
     """Write Slurm's cancellation line, which users and tools search for in the output of a job that stopped early."""
     job = f"JOB {os.environ['SLURM_JOB_ID']} ON {os.environ['SLURMD_NODENAME']}"
-    cause = " DUE TO TIME LIMIT" if is_time_up else ""
+    cause = " DUE TO TIME LIMIT" if is_timeout else ""
     line = f"slurmstepd: error: *** {job} CANCELLED AT {time.strftime('%Y-%m-%dT%H:%M:%S')}{cause} ***\n"
     with suppress(OSError):
         os.write(error_file, line.encode())
@@ -281,5 +286,5 @@ def _copy_to_log(paths: Mapping[int, str], *, has_failed: bool) -> None:
     for path, stream in streams.items():
         if os.path.isfile(path):
             with suppress(OSError), open(path, "rb") as file:
-                file.seek(max(0, file.seek(0, os.SEEK_END) - COPIED_BYTES_MAX))
-                os.write(stream, file.read(COPIED_BYTES_MAX))
+                file.seek(max(0, file.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX))
+                os.write(stream, file.read(LOG_TAIL_BYTES_MAX))

@@ -24,15 +24,15 @@ class JobId(NamedTuple):
         return [f"{self.number}.{index}" for index in sorted(self.indexes)]
 
 
-def job_id(text: str) -> JobId:
+def parse_job_id(text: str) -> JobId:
     """Parse one job ID, with optional array indexes and step. Raises ValueError."""
     found = re.fullmatch(r"([0-9]{1,10})(?:_([0-9]+|\[.+\]|\*))?(?:\.(\w+))?", text.strip())
     if found is None or not 0 < int(found[1]) <= NUMBER_MAX:
         raise ValueError(f"Invalid job id specified: {text}. Use the number that sbatch printed")
-    indexes = None if found[2] in (None, "*") else frozenset(values.array_indexes(found[2]).indexes)
+    indexes = None if found[2] in (None, "*") else frozenset(values.parse_array_indexes(found[2]).indexes)
     return JobId(int(found[1]), indexes, found[3] or "")
 
 
-def job_ids(text: str) -> list[JobId]:
+def parse_job_ids(text: str) -> list[JobId]:
     """Parse a comma-separated list of job IDs. Raises ValueError."""
-    return [job_id(item) for item in re.findall(r"(?:[^,\[\s]|\[[^\]]*\]?)+", text)]
+    return [parse_job_id(item) for item in re.findall(r"(?:[^,\[\s]|\[[^\]]*\]?)+", text)]

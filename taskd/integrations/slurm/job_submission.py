@@ -22,8 +22,8 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import environment, values
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.job_input import JobInput
-from taskd.integrations.slurm.parser import GivenOptions
-from taskd.integrations.slurm.resources import ResourceRequest, resources_of
+from taskd.integrations.slurm.parser import OptionValues
+from taskd.integrations.slurm.resources import ResourceRequest, requested_resources
 from taskd.integrations.slurm.table import printable
 from taskd.util.formats.limits import ARRAY_CONCURRENCY_MAX, DEPENDENCIES_MAX, PRIORITY_MAX
 from taskd.util.system.running_task import parent_field
@@ -34,7 +34,7 @@ INLINE_BYTES_MAX = 32 << 10
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
-NOT_AS_SUBMITTER = (
+NOT_AS_SUBMITTER_WARNING = (
     "the job will not see this directory, and its files will not appear here, because no worker runs it as you. "
     "To share it, see docs/how-to/slurm-scripts.md"
 )
@@ -45,25 +45,26 @@ _GPU_PARTITION = re.compile(
 )
 
 
-def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
+def build_task(options: OptionValues, name: str, argv: Sequence[str]) -> Json:
     """Build the API submission, without its input. `argv` is for display only. Raises InvalidRequest."""
-    resources = resources_of(options)
+    resources = requested_resources(options)
     _check_one_machine(options)
     queue = options.text(opt.PARTITION).partition(",")[0] or "default"
     priority = (options.get(opt.PRIORITY) or 0) - (options.get(opt.NICE) or 0)
     task = {
         "name": name,
-        "argv": [os.fsencode(word).decode(errors="replace") for word in argv],
+        "argv": [os.fsencode(argument).decode(errors="replace") for argument in argv],
         "software": "slurm-job",
         "queue": queue,
         "priority": max(-PRIORITY_MAX, min(priority, PRIORITY_MAX)),
         "labels": {"slurm": "job"},
-        "env": environment.of_options(options, resources) | {"SLURM_JOB_NAME": name, "SLURM_JOB_PARTITION": queue},
+        "env": environment.variables_from_options(options, resources)
+        | {"SLURM_JOB_NAME": name, "SLURM_JOB_PARTITION": queue},
         "submit_dir": current_directory(is_required=True),
         "umask": current_umask(),
-        "cpus": _cpus(options, resources),
+        "cpus": _reserved_cpus(options, resources),
         "gpus": resources.gpus,
-        "memory": _memory_bytes(options, resources),
+        "memory": _reserved_memory_bytes(options, resources),
         "resources": resources.others,
         "exclusive": opt.EXCLUSIVE in options,
         "constraints": [*(options.get(opt.CONSTRAINT) or ()), *resources.models, *_host_constraints(options)],
@@ -76,12 +77,12 @@ def task_of(options: GivenOptions, name: str, argv: Sequence[str]) -> Json:
     if account := options.get(opt.ACCOUNT):
         task["labels"] = {"slurm": "job", "account": account}
     if array := options.get(opt.ARRAY):
-        numbers = values.ranges_text(values.ranges_of(array.indexes))
+        numbers = values.format_ranges(values.to_ranges(array.indexes))
         task["array"] = {"numbers": numbers, "max_concurrent": min(array.max_concurrent, ARRAY_CONCURRENCY_MAX)}
     return task
 
 
-def _check_one_machine(options: GivenOptions) -> None:
+def _check_one_machine(options: OptionValues) -> None:
     """Raise InvalidRequest if Slurm would spread a job with these options over several machines."""
     tasks = options.get(opt.NTASKS) or 1
     if tasks > (options.get(opt.NTASKS_PER_NODE) or tasks):
@@ -95,46 +96,46 @@ def _check_one_machine(options: GivenOptions) -> None:
         )
 
 
-def _cpus(options: GivenOptions, resources: ResourceRequest) -> int:
+def _reserved_cpus(options: OptionValues, resources: ResourceRequest) -> int:
     if options.get(opt.OVERCOMMIT):
         return resources.cpus
     # Slurm reserves for --ntasks-per-node even if --ntasks is lower, and mpirun starts that many ranks.
     return max(resources.cpus, (options.get(opt.NTASKS_PER_NODE) or 1) * (options.get(opt.CPUS_PER_TASK) or 1))
 
 
-def _memory_bytes(options: GivenOptions, resources: ResourceRequest) -> int:
+def _reserved_memory_bytes(options: OptionValues, resources: ResourceRequest) -> int:
     """Return the memory to reserve for the job, or 0 for no limit. An exclusive job is limited only by --mem."""
     if opt.EXCLUSIVE in options and opt.MEM not in options:
         return 0  # --mem-per-cpu and --mem-per-gpu depend on the size of the machine, which is not chosen yet.
     return resources.memory_bytes
 
 
-def _host_constraints(options: GivenOptions) -> list[str]:
+def _host_constraints(options: OptionValues) -> list[str]:
     """Return the task constraints for --nodelist and --exclude. Raises InvalidRequest.
 
     A machine must satisfy all constraints, so a long --exclude can be split into several, but --nodelist cannot.
     """
-    wanted = list(_in_parts(options.get(opt.NODELIST) or ()))
-    if len(wanted) > 1:
+    included = list(_chunk_hosts(options.get(opt.NODELIST) or ()))
+    if len(included) > 1:
         raise InvalidRequest("--nodelist lists too many machines: give them a label and pass --constraint=LABEL")
-    excluded = _in_parts(options.get(opt.EXCLUDE) or ())
-    return [*(f"node in {hosts}" for hosts in wanted), *(f"node not in {hosts}" for hosts in excluded)]
+    excluded = _chunk_hosts(options.get(opt.EXCLUDE) or ())
+    return [*(f"node in {hosts}" for hosts in included), *(f"node not in {hosts}" for hosts in excluded)]
 
 
-def _in_parts(hosts: Sequence[str]) -> Iterator[str]:
+def _chunk_hosts(hosts: Sequence[str]) -> Iterator[str]:
     """Yield comma-separated chunks of hosts that each fit into one constraint."""
-    part: list[str] = []
+    chunk: list[str] = []
     for host in hosts:
-        is_full = len(part) == HOSTS_MAX or len(",".join([*part, host])) > HOSTS_CHARS_MAX
-        if part and is_full:
-            yield ",".join(part)
-            part = []
-        part.append(host)
-    if part:
-        yield ",".join(part)
+        is_full = len(chunk) == HOSTS_MAX or len(",".join([*chunk, host])) > HOSTS_CHARS_MAX
+        if chunk and is_full:
+            yield ",".join(chunk)
+            chunk = []
+        chunk.append(host)
+    if chunk:
+        yield ",".join(chunk)
 
 
-def _start_fields(options: GivenOptions, name: str) -> Json:
+def _start_fields(options: OptionValues, name: str) -> Json:
     """Return the task fields that determine when the job may start."""
     fields: Json = {"at": options.get(opt.BEGIN) or 0}
     if deadline_utc := options.get(opt.DEADLINE):
@@ -149,7 +150,7 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
     return fields
 
 
-def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) -> Json:
+def add_singleton_dependencies(transport: Transport, task: Json, options: OptionValues) -> Json:
     """For `--dependency=singleton`, make the task wait for the user's unfinished jobs of the same name.
 
     Other tasks are returned unchanged. The limit from `_start_fields` is not enough: it only prevents overlap with
@@ -160,7 +161,7 @@ def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) 
         return task
     from taskd.integrations.slurm.jobs import JobFilter, find_jobs
 
-    jobs = find_jobs(transport, JobFilter(owners=["me"], names=[task["name"]]), ended_within_s=0)
+    jobs = find_jobs(transport, JobFilter(owners=["me"], names=[task["name"]]), finished_within_s=0)
     after = [*task["after"], *dict.fromkeys(f"any:{job.array_number or job.number}" for job in jobs)]
     if len(after) > DEPENDENCIES_MAX:
         raise InvalidRequest(
@@ -169,7 +170,7 @@ def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) 
     return task | {"after": after}
 
 
-def input_of(options: GivenOptions, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
+def build_input(options: OptionValues, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
     """Build the job wrapper's input for running the script with `variables` and no login environment."""
     time_limit_s = options.get(opt.TIME) or 0
     warning = options.get(opt.SIGNAL) if time_limit_s else None
@@ -197,7 +198,9 @@ def _soft_limits(names: Iterable[str]) -> dict[str, int]:
     return limits
 
 
-def check_machines(transport: Transport, task: Json, command: str, other_way: Callable[[], str] | None = None) -> None:
+def check_machines(
+    transport: Transport, task: Json, command: str, alternative_advice: Callable[[], str] | None = None
+) -> None:
     """Reject a job that no known machine could ever run, and warn if it must wait for an offline machine.
 
     Also warn if the job uses a GPU-like partition name without requesting a GPU, or cannot access this directory. In
@@ -212,7 +215,10 @@ def check_machines(transport: Transport, task: Json, command: str, other_way: Ca
     possible_nodes = [node for node in explanation["nodes"] if node["ever"] is not False]
     never_runs_as_owner = all(node.get("runs_as_owner") is False for node in possible_nodes)
     if possible_nodes and never_runs_as_owner and "cwd" not in task:
-        warn(command, f"{NOT_AS_SUBMITTER}\n{other_way()}" if other_way else NOT_AS_SUBMITTER)
+        warn(
+            command,
+            f"{NOT_AS_SUBMITTER_WARNING}\n{alternative_advice()}" if alternative_advice else NOT_AS_SUBMITTER_WARNING,
+        )
     if explanation["reason"] != "NoMatchingNode":
         return
     if explanation["nodes"] and all(node["ever"] is False for node in explanation["nodes"]):
@@ -227,8 +233,8 @@ def _explain_plan(transport: Transport, task: Json) -> Json:
         explanation: Json = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:
         if error.status == 404 and task.get("after"):
-            place = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
-            _, _, unknown = task["after"][place].rpartition(":")
+            index = int(re.sub(r"\D", "", error.field or "") or 0)  # The field is, for example, "after[2]".
+            _, _, unknown = task["after"][index].rpartition(":")
             raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all jobs") from None
         raise
     return explanation
@@ -260,6 +266,6 @@ def exit_code(result: Json) -> int:
     return result["exit_code"] or 1
 
 
-def warn(command: str, text: str) -> None:
-    lines = "\n".join(map(printable, text.splitlines()))
+def warn(command: str, message: str) -> None:
+    lines = "\n".join(map(printable, message.splitlines()))
     print(f"{command}: warning: {lines}", file=sys.stderr, flush=True)

@@ -13,16 +13,16 @@ from taskd.client.request import Json
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import hostlist, values
-from taskd.integrations.slurm.job_ids import JobId, job_ids
-from taskd.integrations.slurm.parser import GivenOptions, Option, flag, text_option
+from taskd.integrations.slurm.job_ids import JobId, parse_job_ids
+from taskd.integrations.slurm.parser import Option, OptionValues, flag, text_option
 
-LIST_TRIES = 3
+LIST_ATTEMPTS = 3
 NUMBERS_MAX = 10_000  # The most job numbers that the API accepts per request.
 
 
 class JobState(NamedTuple):
     code: str
-    word: str
+    name: str
 
 
 PENDING = JobState("PD", "PENDING")
@@ -40,13 +40,13 @@ _STATES = {
     "expired": JobState("DL", "DEADLINE"),
 }
 # Keyed by the outcome of a failed task's last attempt.
-_FAILURES = {
+_FAILURE_STATES = {
     "oom": JobState("OOM", "OUT_OF_MEMORY"),
     "lost": JobState("NF", "NODE_FAIL"),
     "preempted": JobState("PR", "PREEMPTED"),
 }
 # Users may filter by these states, but taskd jobs never have them.
-_NEVER = (
+_UNUSED_STATES = (
     JobState("BF", "BOOT_FAIL"),
     JobState("CF", "CONFIGURING"),
     JobState("RD", "RESV_DEL_HOLD"),
@@ -61,7 +61,7 @@ _NEVER = (
     JobState("SO", "STAGE_OUT"),
     JobState("ST", "STOPPED"),
 )
-_ALL_STATES = (PENDING, *_STATES.values(), *_FAILURES.values(), *_NEVER)
+_ALL_STATES = (PENDING, *_STATES.values(), *_FAILURE_STATES.values(), *_UNUSED_STATES)
 
 
 class Job(NamedTuple):
@@ -106,8 +106,8 @@ class Job(NamedTuple):
     @property
     def slurm_state(self) -> JobState:
         """The Slurm equivalent of the task's state. Some failure causes have a dedicated state."""
-        if self.state == "failed" and self.outcome in _FAILURES:
-            return _FAILURES[self.outcome]
+        if self.state == "failed" and self.outcome in _FAILURE_STATES:
+            return _FAILURE_STATES[self.outcome]
         return _STATES.get(self.state, PENDING)
 
     @property
@@ -116,7 +116,7 @@ class Job(NamedTuple):
         return self.env.get("SLURM_JOB_QOS", "normal")
 
     @property
-    def is_unwritten(self) -> bool:
+    def is_unmaterialized(self) -> bool:
         """Whether this represents array tasks that the leader has not created yet. If so, `id` is the array's ID."""
         return self.number == self.array_number
 
@@ -129,10 +129,10 @@ def _parse_states(text: str) -> set[JobState]:
     if text.upper() == "ALL":
         return set(_ALL_STATES)
     by_name = {name: state for state in _ALL_STATES for name in state}
-    for name in values.words(text):
+    for name in values.split_commas(text):
         if name.upper() not in by_name:
             raise ValueError(f"{name} is not a job state: use states such as PENDING, RUNNING and FAILED, or all")
-    return {by_name[name] for name in values.words(text.upper())}
+    return {by_name[name] for name in values.split_commas(text.upper())}
 
 
 def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: str = "") -> Option[set[JobState]]:
@@ -147,10 +147,10 @@ def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: 
     )
 
 
-def list_option(name: str, short: str, what: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
+def list_option(name: str, short: str, noun: str, aliases: Sequence[str] = (), variable: str = "") -> Option[list[str]]:
     """Create an option that filters jobs by a comma-separated list. `noun` describes the values in the help."""
-    help = f"Only jobs with one of these {what}."
-    return Option(name, short, read=values.words, value="LIST", aliases=aliases, variable=variable, help=help)
+    help = f"Only jobs with one of these {noun}."
+    return Option(name, short, read=values.split_commas, value="LIST", aliases=aliases, variable=variable, help=help)
 
 
 def user_option(variable: str = "") -> Option[list[str]]:
@@ -169,7 +169,7 @@ def hosts_option(short: str) -> Option[list[str]]:
     return Option("nodelist", short, read=hostlist.expand, value="HOSTS", help="Only jobs on these machines.")
 
 
-JOBS = Option("jobs", "j", read=job_ids, value="JOBS", adds_up=True, help="Only these jobs.")
+JOBS = Option("jobs", "j", read=parse_job_ids, value="JOBS", accumulates=True, help="Only these jobs.")
 ME = flag("me", help="Only your own jobs.")
 CLUSTERS = text_option("clusters", "M", aliases=["cluster"])
 
@@ -181,25 +181,25 @@ class JobFilter(NamedTuple):
     owners: Sequence[str] | None = None
     names: Collection[str] | None = None
     accounts: Collection[str] | None = None
-    qualities: Collection[str] | None = None
+    qos_names: Collection[str] | None = None
     partitions: Collection[str] | None = None
     hosts: Collection[str] | None = None
     states: Collection[JobState] | None = None
 
-    def allows(self, job: Job) -> bool:
+    def matches(self, job: Job) -> bool:
         """Whether a job matches the fields that the daemon does not filter on."""
         pairs: list[tuple[Collection[object] | None, object]] = [
             (self.names, job.name),
             (self.accounts, job.labels.get("account", "")),
-            (self.qualities, job.qos),
+            (self.qos_names, job.qos),
             (self.partitions, job.queue),
             (self.hosts, job.worker_name),
             (self.states, job.slurm_state),
         ]
-        return all(wanted is None or value in wanted for wanted, value in pairs)
+        return all(allowed is None or value in allowed for allowed, value in pairs)
 
 
-def owners_of(options: GivenOptions, option: Option[list[str]]) -> list[str] | None:
+def selected_owners(options: OptionValues, option: Option[list[str]]) -> list[str] | None:
     """Return the users selected by --me and --user. `option` is the command's --user option."""
     if options.get(ME):
         return ["me"]
@@ -215,37 +215,39 @@ def _user_name(user: str) -> str:
         return user
 
 
-def ids_in(words: Iterable[str]) -> list[JobId]:
+def parse_id_arguments(arguments: Iterable[str]) -> list[JobId]:
     """Parse job IDs from command-line arguments. Raises InvalidRequest."""
     try:
-        return job_ids(",".join(words))
+        return parse_job_ids(",".join(arguments))
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
 
 
-def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | None = None) -> list[Job]:
+def find_jobs(transport: Transport, job_filter: JobFilter, finished_within_s: float | None = None) -> list[Job]:
     """Fetch the matching jobs in one request, oldest first.
 
     Args:
         finished_within_s: Omit jobs that finished longer ago than this. 0 omits all finished jobs.
     """
-    if wanted.ids == [] or wanted.owners == []:
+    if job_filter.ids == [] or job_filter.owners == []:
         return []  # An empty variable in a script must not select all jobs.
-    numbers = sorted({job_id.number for job_id in wanted.ids or ()})
+    numbers = sorted({job_id.number for job_id in job_filter.ids or ()})
     if len(numbers) > NUMBERS_MAX:
         numbers = []  # List all jobs and filter by ID below.
-    lines = _read_list(transport, {"numbers": numbers, "owners": wanted.owners or [], "ended_within": ended_within_s})
+    lines = _fetch_job_lines(
+        transport, {"numbers": numbers, "owners": job_filter.owners or [], "ended_within": finished_within_s}
+    )
     jobs = [Job(*(fields[name] for name in Job._fields)) for fields in map(json.loads, lines)]
-    if wanted.ids is not None:
-        jobs = list(_named_entries(jobs, wanted.ids))
+    if job_filter.ids is not None:
+        jobs = list(_select_by_id(jobs, job_filter.ids))
     return sorted(
-        filter(wanted.allows, jobs), key=lambda job: (job.submitted, job.array_number or job.number, job.indexes)
+        filter(job_filter.matches, jobs), key=lambda job: (job.submitted, job.array_number or job.number, job.indexes)
     )
 
 
-def _read_list(transport: Transport, selection: Json) -> list[bytes]:
+def _fetch_job_lines(transport: Transport, selection: Json) -> list[bytes]:
     """Request the selected jobs as JSON lines, starting over if the connection breaks, as during a failover."""
-    for _ in range(LIST_TRIES - 1):
+    for _ in range(LIST_ATTEMPTS - 1):
         try:
             return list(transport.lines(endpoints.jobs(selection)))
         except ConnectionLost:
@@ -253,7 +255,7 @@ def _read_list(transport: Transport, selection: Json) -> list[bytes]:
     return list(transport.lines(endpoints.jobs(selection)))
 
 
-def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
+def _select_by_id(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
     """Yield the jobs selected by `ids`. A Job that represents several array tasks is narrowed to the given indexes."""
     whole = {job_id.number for job_id in ids if job_id.indexes is None}
     indexes: dict[int | None, set[int]] = {}
@@ -262,33 +264,33 @@ def _named_entries(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
     for job in jobs:
         if job.number in whole or job.array_number in whole:
             yield job
-        elif named := indexes.get(job.array_number, set()).intersection(job.all_indexes()):
-            yield job._replace(indexes=values.ranges_of(named), max_concurrent=0)
+        elif selected := indexes.get(job.array_number, set()).intersection(job.all_indexes()):
+            yield job._replace(indexes=values.to_ranges(selected), max_concurrent=0)
 
 
-def each_entry(jobs: Iterable[Job]) -> Iterator[Job]:
+def expand_array_tasks(jobs: Iterable[Job]) -> Iterator[Job]:
     """Yield the jobs with one item per array task."""
     for job in jobs:
-        if job.is_unwritten:
+        if job.is_unmaterialized:
             yield from (job._replace(indexes=[(index, index)], max_concurrent=0) for index in job.all_indexes())
         else:
             yield job
 
 
-def with_pending_entries_joined(jobs: Iterable[Job]) -> list[Job]:
+def collapse_pending_array_tasks(jobs: Iterable[Job]) -> list[Job]:
     """Return the jobs with each array's pending tasks merged into one item, placed after its other tasks."""
     by_job: dict[tuple[float, int], list[Job]] = {}
     for job in jobs:
         by_job.setdefault((job.submitted, job.array_number or job.number), []).append(job)
-    joined = []
-    for entries in by_job.values():
-        pending = [entry for entry in entries if entry.slurm_state is PENDING]
-        joined += [entry for entry in entries if entry.slurm_state is not PENDING]
+    collapsed = []
+    for array_tasks in by_job.values():
+        pending = [task for task in array_tasks if task.slurm_state is PENDING]
+        collapsed += [task for task in array_tasks if task.slurm_state is not PENDING]
         if len(pending) > 1:
-            indexes = values.joined_ranges(indexes for entry in pending for indexes in entry.indexes)
-            max_concurrent = max(entry.max_concurrent for entry in pending)
+            indexes = values.merge_ranges(indexes for task in pending for indexes in task.indexes)
+            max_concurrent = max(task.max_concurrent for task in pending)
             pending = [
                 pending[0]._replace(number=pending[0].array_number or 0, indexes=indexes, max_concurrent=max_concurrent)
             ]
-        joined += pending
-    return joined
+        collapsed += pending
+    return collapsed

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 
-LOGIN_S_MAX = 120  # like Slurm's GetEnvTimeout at large sites
+LOGIN_TIMEOUT_S = 120  # like Slurm's GetEnvTimeout at large sites
 FALLBACK_SHELL = "/bin/bash"
 
 
@@ -23,7 +23,7 @@ def login_environment() -> dict[str, str]:
                 executable=shell,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                timeout=LOGIN_S_MAX,
+                timeout=LOGIN_TIMEOUT_S,
                 check=True,
             )
         except (OSError, subprocess.SubprocessError) as error:

@@ -13,12 +13,12 @@ from taskd.util.formats.natural_order import natural_key
 
 DEFAULT_PARTITION = "default"
 # Jobs select these labels through options other than --constraint, or not at all.
-_NOT_FEATURES = re.compile(r"(software|python|taskd)\..*|files|host|node")
+_NON_FEATURE_LABELS = re.compile(r"(software|python|taskd)\..*|files|host|node")
 
 
 class NodeState(NamedTuple):
     code: str
-    word: str
+    name: str
 
 
 IDLE = NodeState("idle", "idle")
@@ -53,20 +53,20 @@ class Partition(NamedTuple):
     is_up: bool
 
 
-def machines(transport: Transport) -> list[Machine]:
+def list_machines(transport: Transport) -> list[Machine]:
     nodes = json.loads(transport.request(endpoints.nodes()))["nodes"]
-    workers = [_machine(node) for node in nodes if "worker" in node["roles"]]
+    workers = [_machine_from_node(node) for node in nodes if "worker" in node["roles"]]
     return sorted(workers, key=lambda machine: natural_key(machine.name))
 
 
-def partitions(transport: Transport) -> list[Partition]:
+def list_partitions(transport: Transport) -> list[Partition]:
     """Return the default queue, followed by all queues that have settings or jobs."""
     queues = json.loads(transport.request(endpoints.queues()))["queues"]
     is_paused = {DEFAULT_PARTITION: False} | {queue["name"]: queue["paused"] for queue in queues}
     return [Partition(name, not paused) for name, paused in is_paused.items() if name != "notify"]
 
 
-def _machine(node: Json) -> Machine:
+def _machine_from_node(node: Json) -> Machine:
     """Convert a worker node from the API to Slurm's terms and units."""
     capacity = node["capacity"]
     reserved = {name: min(amount, capacity.get(name, 0)) for name, amount in node["reserved"].items()}
@@ -74,21 +74,21 @@ def _machine(node: Json) -> Machine:
     is_down = node["state"] in ("lost", "stopped")
     return Machine(
         name=node["name"],
-        state=DOWN if is_down else _state(node),
-        reason=node["state"] if is_down else _reason(node),
+        state=DOWN if is_down else _slurm_state(node),
+        reason=node["state"] if is_down else _unavailable_reason(node),
         cpus=int(capacity.get("cpus", 0)),
         cpus_used=round(reserved.get("cpus", 0)),
         memory=int(capacity.get("memory", 0)) >> 20,
         memory_used=int(reserved.get("memory", 0)) >> 20,
         memory_free=usage["memory_available"] >> 20 if usage else None,
         cpu_load=usage["cpu_load"] * usage["cpus"] if usage else None,
-        gres=_gres(capacity),
-        gres_used=_gres(reserved),
-        features=sorted(label for label in node["labels"] if not _NOT_FEATURES.fullmatch(label)),
+        gres=_format_gres(capacity),
+        gres_used=_format_gres(reserved),
+        features=sorted(label for label in node["labels"] if not _NON_FEATURE_LABELS.fullmatch(label)),
     )
 
 
-def _state(node: Json) -> NodeState:
+def _slurm_state(node: Json) -> NodeState:
     """Return the Slurm state of a connected worker, based on whether it accepts new jobs and how full it is."""
     if node["state"] != "up" or node["unavailable_reason"]:
         return DRAINING if node["running"] else DRAINED
@@ -98,7 +98,7 @@ def _state(node: Json) -> NodeState:
     return ALLOCATED if is_full else MIXED
 
 
-def _reason(node: Json) -> str:
+def _unavailable_reason(node: Json) -> str:
     """Return why a connected worker accepts no jobs, or "" if it does. A drain without a message yields its state."""
     message: str = node["drain_reason"] or node["unavailable_reason"]
     if message or node["state"] == "up":
@@ -106,7 +106,7 @@ def _reason(node: Json) -> str:
     return str(node["state"])
 
 
-def _gres(amounts: dict[str, float]) -> str:
+def _format_gres(amounts: dict[str, float]) -> str:
     """Format the generic resources among these amounts in Slurm syntax, such as `gpu:2`."""
     texts = []
     for name, amount in amounts.items():

@@ -6,13 +6,13 @@ from taskd.client.request import Json
 from taskd.errors import ConfigError
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.job_submission import warn
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.parser import OptionValues
 
-_AT_EVERY_END = frozenset({"END", "ALL"})
-_AT_FAILURE = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})
+_COMPLETION_TYPES = frozenset({"END", "ALL"})
+_FAILURE_TYPES = frozenset({"FAIL", "TIME_LIMIT", "INVALID_DEPEND"})
 
 
-def notification_fields(options: GivenOptions, command: str) -> Json:
+def notification_fields(options: OptionValues, command: str) -> Json:
     """Return the task's `notify` and `notify_on` fields for --mail-type, or {} if no message is requested or possible.
 
     If a message cannot be sent, only warn, because the job can still run.
@@ -20,23 +20,23 @@ def notification_fields(options: GivenOptions, command: str) -> Json:
     types = options.get(opt.MAIL_TYPE) or set()
     if not types - {"NONE"}:
         return {}
-    if not types & (_AT_EVERY_END | _AT_FAILURE):
+    if not types & (_COMPLETION_TYPES | _FAILURE_TYPES):
         warn(command, "--mail-type: messages are sent only when a job finishes. Use END or FAIL")
         return {}
     from taskd.client.user_settings import configured_address
 
     try:
-        address = configured_address(_problem_of)
+        address = configured_address(_address_error)
     except ConfigError as error:
         warn(command, f"--mail-type: no message will be sent, because {error.message}")
         return {}
     recipient = options.text(opt.MAIL_USER)
     if "@" in recipient and address.startswith(("mailto://", "mailtos://")):
         address = _with_recipient(address, recipient)
-    return {"notify": address, "notify_on": "end" if types & _AT_EVERY_END else "failure"}
+    return {"notify": address, "notify_on": "end" if types & _COMPLETION_TYPES else "failure"}
 
 
-def _problem_of(address: str) -> str:
+def _address_error(address: str) -> str:
     """Return an error message for an invalid notification address, or "" if it is valid.
 
     Only the syntax is checked, because importing Apprise (which sends the messages) would take a second.
@@ -55,5 +55,5 @@ def _with_recipient(address: str, recipient: str) -> str:
     from urllib.parse import quote
 
     server, _, query = address.partition("?")
-    others = [field for field in query.split("&") if field and not field.startswith("to=")]
-    return f"{server}?{'&'.join([*others, 'to=' + quote(recipient, safe='@,')])}"
+    other_fields = [field for field in query.split("&") if field and not field.startswith("to=")]
+    return f"{server}?{'&'.join([*other_fields, 'to=' + quote(recipient, safe='@,')])}"

@@ -32,8 +32,8 @@ def main(arguments: list[str]) -> NoReturn:
     except (BrokenPipeError, KeyboardInterrupt):
         code = INTERRUPTED_STATUS
     except (TaskdError, OSError) as error:
-        text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error
-        print(f"{name}: error: {text}", file=sys.stderr, flush=True)
+        message = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error
+        print(f"{name}: error: {message}", file=sys.stderr, flush=True)
         code = 1
     os._exit(code)  # A clean interpreter shutdown would take a tenth of the total run time.
 
@@ -42,6 +42,6 @@ def _run(command: CommandModule, arguments: Sequence[str]) -> int:
     """Run a command and return its exit code, or print the help or version if the arguments request it."""
     try:
         return command.run(arguments)
-    except HelpRequested as answer:
-        print(answer)
+    except HelpRequested as help_request:
+        print(help_request)
         return 0

@@ -16,9 +16,9 @@ from taskd.errors import InvalidRequest
 
 MISSING_COMPONENT = "start-this-program-with-mpirun-instead-of-srun"
 # Open MPI errors that indicate it was started by srun. They advise rebuilding Open MPI, which would not help.
-OPEN_MPI_SIGNS = (b"direct launched using", MISSING_COMPONENT.encode())
+OPEN_MPI_ERROR_MARKERS = (b"direct launched using", MISSING_COMPONENT.encode())
 LDD = "/usr/bin/ldd"
-LDD_S_MAX = 30
+LDD_TIMEOUT_S = 30
 _NEEDS_PMIX = re.compile(rb"libopen-pal|libpmix")
 
 
@@ -27,12 +27,12 @@ def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
     if mpi_type == "none":
         return  # The user wants separate processes.
     # The program may follow a wrapper such as `time` or `numactl`.
-    if any(needs_pmix(word) for word in command):
+    if any(needs_pmix(argument) for argument in command):
         line = shlex.join(["mpirun", "-n", str(tasks), *command])
         raise InvalidRequest(f"this program needs PMIx, which this srun does not support. Run instead: {line}")
 
 
-def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
+def rank_variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
     """Return the variables that make a task's MPI library either find the other ranks or fail."""
     return {
         "PMI_FD": str(pmi_descriptor),
@@ -51,7 +51,9 @@ def needs_pmix(path: str) -> bool:
         if file.read(4) != b"\x7fELF":
             return False
     try:
-        libraries = subprocess.run([LDD, os.path.abspath(path)], capture_output=True, timeout=LDD_S_MAX, check=False)
+        libraries = subprocess.run(
+            [LDD, os.path.abspath(path)], capture_output=True, timeout=LDD_TIMEOUT_S, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return False
     return _NEEDS_PMIX.search(libraries.stdout) is not None

@@ -10,7 +10,7 @@ import re
 from typing import Any
 
 from taskd.integrations.slurm import features, gres, hostlist, values
-from taskd.integrations.slurm.dependencies import dependencies
+from taskd.integrations.slurm.dependencies import parse_dependencies
 from taskd.integrations.slurm.parser import Command, Option, flag, text_option
 from taskd.util.formats.limits import PRIORITY_MAX
 
@@ -18,7 +18,7 @@ MAIL_TYPES = frozenset({"NONE", "BEGIN", "END", "FAIL", "REQUEUE", "ALL", "INVAL
 LIMITS = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
 
 
-def _one_node(text: str) -> int:
+def _parse_nodes(text: str) -> int:
     """Parse --nodes: a number or a range that allows a single machine. Raises ValueError."""
     found = re.fullmatch(r"([0-9]+)(?:-[0-9]+)?", text.strip())
     if found is None or int(found[1]) > 1:
@@ -26,13 +26,13 @@ def _one_node(text: str) -> int:
     return 1
 
 
-def _name(text: str) -> str:
+def _parse_job_name(text: str) -> str:
     if not text.isprintable():
         raise ValueError("use only printable characters in the name")
     return text
 
 
-def _whole_machine(text: str) -> str:
+def _parse_exclusive(text: str) -> str:
     """Parse --exclusive, rejecting the forms that share the machine with some jobs."""
     if text.lower() in ("user", "mcs"):
         raise ValueError(
@@ -41,28 +41,28 @@ def _whole_machine(text: str) -> str:
     return text
 
 
-def _priority(text: str) -> int:
-    return PRIORITY_MAX if text.upper() == "TOP" else values.count(text)
+def _parse_priority(text: str) -> int:
+    return PRIORITY_MAX if text.upper() == "TOP" else values.parse_count(text)
 
 
-def _mail_types(text: str) -> set[str]:
+def _parse_mail_types(text: str) -> set[str]:
     """Parse --mail-type: the events that trigger a notification. Raises ValueError."""
-    types = set(values.words(text.upper()))
+    types = set(values.split_commas(text.upper()))
     if not all(kind in MAIL_TYPES or kind.startswith("TIME_LIMIT") for kind in types):
         raise ValueError("use END, FAIL, ALL or NONE")
     return types
 
 
-def _appends(text: str) -> bool:
+def _parse_open_mode(text: str) -> bool:
     """Parse --open-mode by its first letter: True for append, False for truncate. Raises ValueError."""
     if not text.lower().startswith(("a", "t")):
         raise ValueError("use append or truncate")
     return text.lower().startswith("a")
 
 
-def _limit_names(text: str) -> list[str]:
+def _parse_propagate(text: str) -> list[str]:
     """Parse --propagate: the names of the resource limits that the job inherits. Raises ValueError."""
-    names = values.words(text.upper())
+    names = values.split_commas(text.upper())
     if not set(names) <= {*LIMITS, "ALL", "NONE"}:
         raise ValueError(f"use ALL, NONE, or some of {','.join(LIMITS)}")
     return [name for name in LIMITS if name in names or "ALL" in names]
@@ -70,31 +70,31 @@ def _limit_names(text: str) -> list[str]:
 
 # -- Resources ---------------------------------------------------------------------------------------------------------
 
-NODES = Option("nodes", "N", read=_one_node, value="N", help="Only 1, or a range that starts at 1.")
+NODES = Option("nodes", "N", read=_parse_nodes, value="N", help="Only 1, or a range that starts at 1.")
 NTASKS = Option(
     "ntasks",
     "n",
-    read=values.positive,
+    read=values.parse_positive,
     value="N",
     help="How many tasks srun starts. CPUs are reserved for all of them.",
 )
 NTASKS_PER_NODE = Option(
     "ntasks-per-node",
-    read=values.count,
+    read=values.parse_count,
     value="N",
     aliases=["tasks-per-node"],
     help="Same as --ntasks, because a job runs on one machine.",
 )
-NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="This many tasks share each GPU.")
-CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve per task.")
+NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.parse_count, value="N", help="This many tasks share each GPU.")
+CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.parse_positive, value="N", help="CPUs to reserve per task.")
 CPUS_PER_GPU = Option(
-    "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve per GPU."
+    "cpus-per-gpu", read=values.parse_count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve per GPU."
 )
-MINCPUS = Option("mincpus", read=values.count, value="N", help="Reserve at least this many CPUs.")
+MINCPUS = Option("mincpus", read=values.parse_count, value="N", help="Reserve at least this many CPUs.")
 OVERCOMMIT = flag("overcommit", "O", variable="SBATCH_OVERCOMMIT", help="Allow more tasks than CPUs.")
 EXCLUSIVE = Option(
     "exclusive",
-    read=_whole_machine,
+    read=_parse_exclusive,
     value="yes",
     implied="yes",
     variable="SBATCH_EXCLUSIVE",
@@ -102,38 +102,38 @@ EXCLUSIVE = Option(
 )
 MEM = Option(
     "mem",
-    read=values.size_bytes,
+    read=values.parse_size_bytes,
     value="SIZE",
     variable="SBATCH_MEM_PER_NODE",
     help="Memory to reserve, in MiB if there is no unit. 0: no limit.",
 )
 MEM_PER_CPU = Option(
-    "mem-per-cpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_CPU", help="Memory per CPU."
+    "mem-per-cpu", read=values.parse_size_bytes, value="SIZE", variable="SBATCH_MEM_PER_CPU", help="Memory per CPU."
 )
 MEM_PER_GPU = Option(
-    "mem-per-gpu", read=values.size_bytes, value="SIZE", variable="SBATCH_MEM_PER_GPU", help="Memory per GPU."
+    "mem-per-gpu", read=values.parse_size_bytes, value="SIZE", variable="SBATCH_MEM_PER_GPU", help="Memory per GPU."
 )
 GRES = Option(
     "gres",
-    read=gres.generic_resources,
+    read=gres.parse_gres,
     value="LIST",
     variable="SBATCH_GRES",
     help="GPUs and other worker resources. gpu:a100:2 requires a machine with the label a100.",
 )
-GPUS = Option("gpus", "G", read=gres.gpus, value="[TYPE:]N", variable="SBATCH_GPUS", help="GPUs to reserve.")
+GPUS = Option("gpus", "G", read=gres.parse_gpus, value="[TYPE:]N", variable="SBATCH_GPUS", help="GPUs to reserve.")
 GPUS_PER_NODE = Option(
-    "gpus-per-node", read=gres.gpus, value="[TYPE:]N", variable="Same as --gpus.", help="The same as --gpus."
+    "gpus-per-node", read=gres.parse_gpus, value="[TYPE:]N", variable="SBATCH_GPUS_PER_NODE", help="Same as --gpus."
 )
 GPUS_PER_TASK = Option(
     "gpus-per-task",
-    read=gres.gpus,
+    read=gres.parse_gpus,
     value="[TYPE:]N",
     variable="SBATCH_GPUS_PER_TASK",
     help="GPUs per task. Each srun task sees only its own.",
 )
 GPU_BIND = Option(
     "gpu-bind",
-    read=gres.gpu_binding,
+    read=gres.parse_gpu_binding,
     value="KIND",
     variable="SBATCH_GPU_BIND",
     help="Which GPUs each srun task sees: none, closest, per_task:N, single:N, map_gpu:LIST, mask_gpu:LIST.",
@@ -151,7 +151,7 @@ PARTITION = text_option(
 CONSTRAINT = Option(
     "constraint",
     "C",
-    read=features.constraints,
+    read=features.parse_constraints,
     value="LABELS",
     variable="SBATCH_CONSTRAINT",
     help="Labels that the machine must have: ssd, ssd&intel, a100|h100.",
@@ -161,31 +161,37 @@ NODELIST = Option(
 )
 EXCLUDE = Option("exclude", "x", read=hostlist.expand, value="HOSTS", help="Do not run the job on these machines.")
 BEGIN = Option(
-    "begin", "b", read=values.instant_utc, value="TIME", help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34."
+    "begin",
+    "b",
+    read=values.parse_time_utc,
+    value="TIME",
+    help="The earliest start: now+1hour, 16:00, 2027-01-20T12:34.",
 )
 DEADLINE = Option(
-    "deadline", read=values.instant_utc, value="TIME", help="Give up if the job can no longer finish by this time."
+    "deadline", read=values.parse_time_utc, value="TIME", help="Give up if the job can no longer finish by this time."
 )
 DEPENDENCY = Option(
     "dependency",
     "d",
-    read=dependencies,
+    read=parse_dependencies,
     value="LIST",
     help="afterok:JOB, afterany:JOB, afternotok:JOB, singleton. A job that can no longer start is cancelled.",
 )
-PRIORITY = Option("priority", read=_priority, value="N", help="Higher starts first, among your own jobs. Also TOP.")
-NICE = Option("nice", read=values.integer, value="N", implied="100", help="Lower the priority by this number.")
+PRIORITY = Option(
+    "priority", read=_parse_priority, value="N", help="Higher starts first, among your own jobs. Also TOP."
+)
+NICE = Option("nice", read=values.parse_integer, value="N", implied="100", help="Lower the priority by this number.")
 TIME = Option(
     "time",
     "t",
-    read=values.time_limit_s,
+    read=values.parse_time_limit_s,
     value="LIMIT",
     variable="SBATCH_TIMELIMIT",
     help="The time limit: 90 (minutes), 1:30:00, 2-12 (days and hours).",
 )
 SIGNAL = Option(
     "signal",
-    read=values.warning_signal,
+    read=values.parse_warning_signal,
     value="[B:]NAME[@SECONDS]",
     variable="SBATCH_SIGNAL",
     help="Send a signal to the srun tasks before the time limit. With B:, send it to the script.",
@@ -193,7 +199,7 @@ SIGNAL = Option(
 
 # -- Job environment ---------------------------------------------------------------------------------------------------
 
-JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The job name.")
+JOB_NAME = Option("job-name", "J", read=_parse_job_name, value="NAME", variable="SBATCH_JOB_NAME", help="The job name.")
 ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the account label.")
 COMMENT = text_option("comment", value="TEXT", help="A comment that squeue and sacct can show.")
 QOS = text_option("qos", "q", value="NAME", variable="SBATCH_QOS", help="Only sets SLURM_JOB_QOS.")
@@ -208,7 +214,11 @@ OUTPUT = text_option(
 ERROR = text_option("error", "e", value="FILE", variable="SBATCH_ERROR", help="The file for standard error.")
 INPUT = text_option("input", "i", value="FILE", variable="SBATCH_INPUT", help="The file for standard input.")
 OPEN_MODE = Option(
-    "open-mode", read=_appends, value="MODE", variable="SBATCH_OPEN_MODE", help="append, or truncate (the default)."
+    "open-mode",
+    read=_parse_open_mode,
+    value="MODE",
+    variable="SBATCH_OPEN_MODE",
+    help="append, or truncate (the default).",
 )
 EXPORT = text_option(
     "export",
@@ -218,16 +228,16 @@ EXPORT = text_option(
 )
 PROPAGATE = Option(
     "propagate",
-    read=_limit_names,
+    read=_parse_propagate,
     value="LIMITS",
     implied="ALL",
     help="Which of your limits (ulimit) the job inherits: ALL (the default), NONE, or names such as STACK.",
 )
 MAIL_TYPE = Option(
     "mail-type",
-    read=_mail_types,
+    read=_parse_mail_types,
     value="TYPES",
-    adds_up=True,
+    accumulates=True,
     help="END, FAIL or ALL send a message to your notification address. None is sent when the job starts.",
 )
 MAIL_USER = text_option("mail-user", value="ADDRESS", help="The recipient, if your notifications are sent by email.")
@@ -242,16 +252,16 @@ CONTAINER = text_option(
     "container",
     aliases=["container-image"],
     variable="SBATCH_CONTAINER",
-    refusal="put apptainer exec IMAGE before the command",
+    rejection="put apptainer exec IMAGE before the command",
 )
 RESERVATION = text_option(
     "reservation",
     variable="SBATCH_RESERVATION",
-    refusal="remove the option, or choose machines with --nodelist or --constraint",
+    rejection="remove the option, or choose machines with --nodelist or --constraint",
 )
-BURST_BUFFER = text_option("bb", refusal="there are no burst buffers, so copy the files in the script")
+BURST_BUFFER = text_option("bb", rejection="there are no burst buffers, so copy the files in the script")
 
-_OF_BOTH: list[Option[Any]] = [
+_SHARED_OPTIONS: list[Option[Any]] = [
     *(NODES, NTASKS, NTASKS_PER_NODE, NTASKS_PER_GPU, CPUS_PER_TASK, CPUS_PER_GPU, MINCPUS, OVERCOMMIT, EXCLUSIVE),
     *(MEM, MEM_PER_CPU, MEM_PER_GPU, GRES, GPUS, GPUS_PER_NODE, GPUS_PER_TASK, GPU_BIND),
     *(PARTITION, CONSTRAINT, NODELIST, EXCLUDE, BEGIN, DEADLINE, DEPENDENCY, PRIORITY, NICE, TIME, SIGNAL),
@@ -259,18 +269,18 @@ _OF_BOTH: list[Option[Any]] = [
     *(MAIL_TYPE, MAIL_USER, QUIET, NTASKS_PER_CORE, NTASKS_PER_SOCKET, THREADS_PER_CORE),
     text_option("clusters", "M", aliases=["cluster"]),  # There is only one cluster.
     # Rejected.
-    text_option("cluster-constraint", refusal="there is only one cluster, so remove the option"),
+    text_option("cluster-constraint", rejection="there is only one cluster, so remove the option"),
     CONTAINER,
-    text_option("gpus-per-socket", refusal="pass --gpus=N"),
-    flag("hold", "H", refusal="pass --begin=TIME, or pause a queue with: taskd queue pause NAME"),
-    text_option("licenses", "L", refusal="pass --partition=NAME, after: taskd queue set NAME --max-concurrent N"),
-    text_option("nodefile", "F", refusal="list the machines as --nodes=1 --nodelist=lab[1-4]"),
-    flag("reboot", refusal="jobs do not reboot machines, so remove the option"),
+    text_option("gpus-per-socket", rejection="pass --gpus=N"),
+    flag("hold", "H", rejection="pass --begin=TIME, or pause a queue with: taskd queue pause NAME"),
+    text_option("licenses", "L", rejection="pass --partition=NAME, after: taskd queue set NAME --max-concurrent N"),
+    text_option("nodefile", "F", rejection="list the machines as --nodes=1 --nodelist=lab[1-4]"),
+    flag("reboot", rejection="jobs do not reboot machines, so remove the option"),
     RESERVATION,
-    text_option("uid", refusal="a job runs as its submitter, so remove the option and submit as that user"),
-    text_option("gid", refusal="remove the option, and run the command as sg GROUP 'COMMAND'"),
+    text_option("uid", rejection="a job runs as its submitter, so remove the option and submit as that user"),
+    text_option("gid", rejection="remove the option, and run the command as sg GROUP 'COMMAND'"),
     BURST_BUFFER,
-    text_option("bbf", refusal="there are no burst buffers, so copy the files in the script"),
+    text_option("bbf", rejection="there are no burst buffers, so copy the files in the script"),
     # Ignored: binding, topology, multi-node, accounting and power options.
     text_option("acctg-freq"),
     flag("contiguous"),
@@ -308,7 +318,7 @@ _OF_BOTH: list[Option[Any]] = [
 ARRAY = Option(
     "array",
     "a",
-    read=values.array_indexes,
+    read=values.parse_array_indexes,
     value="INDEXES",
     variable="SBATCH_ARRAY_INX",
     help="Submit an array: 1-300, 1,5,8, 0-99:10, or 1-300%20 for at most 20 at a time.",
@@ -334,9 +344,9 @@ SBATCH = Command(
     "Submit a job script. Options come from its #SBATCH lines, then SBATCH_* variables, then the command line.",
     [
         *(ARRAY, WRAP, WAIT, PARSABLE, TEST_ONLY, REQUEUE, NO_REQUEUE, GET_USER_ENV, IGNORE_PBS),
-        *_OF_BOTH,
-        text_option("export-file", refusal="pass --export=NAME=value,NAME=value"),
-        text_option("batch", variable="SBATCH_BATCH", refusal="a job runs on one machine, so pass --constraint"),
+        *_SHARED_OPTIONS,
+        text_option("export-file", rejection="pass --export=NAME=value,NAME=value"),
+        text_option("batch", variable="SBATCH_BATCH", rejection="a job runs on one machine, so pass --constraint"),
         text_option("kill-on-invalid-dep"),
         text_option("wait-all-nodes"),
     ],
@@ -358,7 +368,7 @@ OVERLAP = flag("overlap", help="Start immediately, and share CPUs, GPUs and memo
 IMMEDIATE = Option(
     "immediate",
     "I",
-    read=values.count,
+    read=values.parse_count,
     value="SECONDS",
     implied="1",
     help="Fail if the step or job does not start within this time.",
@@ -366,12 +376,17 @@ IMMEDIATE = Option(
 LABEL = flag("label", "l", help="Prefix each output line with the task number.")
 UNBUFFERED = flag("unbuffered", "u", help="Tasks write their output directly, so their lines may be interleaved.")
 KILL_ON_BAD_EXIT = Option(
-    "kill-on-bad-exit", "K", read=values.count, value="0|1", implied="1", help="Terminate all tasks when one fails."
+    "kill-on-bad-exit",
+    "K",
+    read=values.parse_count,
+    value="0|1",
+    implied="1",
+    help="Terminate all tasks when one fails.",
 )
 WAIT_FOR_OTHERS = Option(
     "wait",
     "W",
-    read=values.count,
+    read=values.parse_count,
     value="SECONDS",
     help="Terminate the other tasks this long after the first one exits.",
 )
@@ -379,10 +394,10 @@ MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) joins the tasks 
 PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is discarded.")
 PRESERVE_ENV = flag("preserve-env", "E", help="Keep the job's value of SLURM_NTASKS.")
 JOB_ID = text_option("jobid", value="JOB", help="Must be the job in which srun runs.")
-PROLOG = text_option("prolog", refusal="run that program in the script, before srun")
-EPILOG = text_option("epilog", refusal="run that program in the script, after srun")
-TASK_PROLOG = text_option("task-prolog", refusal="write a script that runs that program and then the command")
-TASK_EPILOG = text_option("task-epilog", refusal="write a script that runs the command and then that program")
+PROLOG = text_option("prolog", rejection="run that program in the script, before srun")
+EPILOG = text_option("epilog", rejection="run that program in the script, after srun")
+TASK_PROLOG = text_option("task-prolog", rejection="write a script that runs that program and then the command")
+TASK_EPILOG = text_option("task-epilog", rejection="write a script that runs the command and then that program")
 
 SRUN = Command(
     "srun",
@@ -390,15 +405,15 @@ SRUN = Command(
     "Inside a job, run the command as a step with one or more tasks. Outside, submit it as a job and wait.",
     [
         *(EXACT, OVERLAP, IMMEDIATE, LABEL, UNBUFFERED, KILL_ON_BAD_EXIT, WAIT_FOR_OTHERS, MPI, PRESERVE_ENV, JOB_ID),
-        *_OF_BOTH,
+        *_SHARED_OPTIONS,
         PTY,
-        flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
-        text_option("het-group", refusal="a job runs on one machine, so remove the option"),
+        flag("multi-prog", rejection="write a script that chooses the program by $SLURM_PROCID"),
+        text_option("het-group", rejection="a job runs on one machine, so remove the option"),
         PROLOG,
         EPILOG,
         TASK_PROLOG,
         TASK_EPILOG,
-        flag("test-only", refusal="run sbatch --test-only --wrap 'COMMAND'"),
+        flag("test-only", rejection="run sbatch --test-only --wrap 'COMMAND'"),
         text_option("accel-bind"),
         text_option("bcast", implied=""),
         text_option("compress", implied=""),

@@ -21,7 +21,7 @@ def without_inherited_array(variables: Mapping[str, str]) -> Mapping[str, str]:
     return {name: value for name, value in variables.items() if not name.startswith("SLURM_ARRAY_")}
 
 
-def file_name(pattern: str, variables: Mapping[str, str]) -> str:
+def expand_pattern(pattern: str, variables: Mapping[str, str]) -> str:
     """Expand a file name pattern such as `%x-%4a.out`, using the SLURM_* variables of a job or task."""
     if "\\" in pattern:  # As in Slurm, a backslash turns off all replacements.
         return pattern.replace("\\", "")
@@ -77,15 +77,15 @@ class OutputFiles:
         A job that cannot enter its submitter's directory runs in the task's scratch directory. In that case, a relative
         path or a failure returns None, and the output goes to the task's log.
         """
-        lacks_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
-        if lacks_directory and not os.path.isabs(path):
+        is_in_scratch_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
+        if is_in_scratch_directory and not os.path.isabs(path):
             return None  # The user would not look for the output in this directory.
         with suppress(OSError):
             os.mkdir(os.path.dirname(path))  # For example logs/; Slurm would lose the output if it is missing.
         try:
             return os.open(path, self._flags, 0o666)
         except OSError as error:
-            if not lacks_directory:
+            if not is_in_scratch_directory:
                 raise
             print(f"taskd: {path}: {error.strerror}; writing the output here instead", file=sys.stderr, flush=True)
             return None

@@ -40,10 +40,10 @@ class Option(Generic[Value_co]):
         value: str,
         implied: str | None = None,
         help: str = "",
-        refusal: str = "",
+        rejection: str = "",
         variable: str = "",
         aliases: Sequence[str] = (),
-        adds_up: bool = False,
+        accumulates: bool = False,
     ) -> None:
         self.name = name
         self.short = short
@@ -51,10 +51,10 @@ class Option(Generic[Value_co]):
         self.value = value
         self.implied = implied
         self.help = help
-        self.refusal = refusal
+        self.rejection = rejection
         self.variable = variable
         self.aliases = aliases
-        self.adds_up = adds_up
+        self.accumulates = accumulates
 
     @property
     def usage(self) -> str:
@@ -65,9 +65,9 @@ class Option(Generic[Value_co]):
         return f"{short}--{self.name}={self.value}" if self.value else f"{short}--{self.name}"
 
 
-def flag(name: str, short: str = "", *, help: str = "", refusal: str = "", variable: str = "") -> Option[bool]:
+def flag(name: str, short: str = "", *, help: str = "", rejection: str = "", variable: str = "") -> Option[bool]:
     """Create an option that takes no value."""
-    return Option(name, short, read=_is_on, value="", help=help, refusal=refusal, variable=variable)
+    return Option(name, short, read=_is_truthy, value="", help=help, rejection=rejection, variable=variable)
 
 
 def text_option(name: str, short: str = "", *, value: str = "VALUE", **fields: Any) -> Option[str]:
@@ -75,11 +75,11 @@ def text_option(name: str, short: str = "", *, value: str = "VALUE", **fields: A
     return Option(name, short, read=str, value=value, **fields)
 
 
-def _is_on(text: str) -> bool:
+def _is_truthy(text: str) -> bool:
     return text.lower() not in ("0", "no", "f", "false")  # Only a variable can give a flag a value.
 
 
-class GivenOptions:
+class OptionValues:
     """The options that were specified, with their raw values. Values are validated when set."""
 
     def __init__(self) -> None:
@@ -101,39 +101,39 @@ class GivenOptions:
 
     def set(self, option: Option[Any], text: str) -> None:
         """Set the option's raw value. Raises InvalidRequest if the option is unsupported or the value is invalid."""
-        if option.refusal:
-            raise InvalidRequest(f"--{option.name} is not supported: {option.refusal}")
+        if option.rejection:
+            raise InvalidRequest(f"--{option.name} is not supported: {option.rejection}")
         try:
             option.read(text)
         except ValueError as error:
             raise InvalidRequest(f"--{option.name}={text}: {error}") from None
-        is_added = option.adds_up and option in self._texts
-        self._texts[option] = f"{self._texts[option]},{text}" if is_added else text
+        should_append = option.accumulates and option in self._texts
+        self._texts[option] = f"{self._texts[option]},{text}" if should_append else text
 
-    def update(self, stronger: GivenOptions, alternatives: Iterable[Sequence[Option[Any]]] = ()) -> None:
+    def update(self, overrides: OptionValues, alternatives: Iterable[Sequence[Option[Any]]] = ()) -> None:
         """Apply options from a higher-precedence source.
 
         An override for any option in a group of `alternatives` replaces the whole group.
         """
         for group in alternatives:
-            if any(option in stronger for option in group):
+            if any(option in overrides for option in group):
                 self._texts = {option: text for option, text in self._texts.items() if option not in group}
-        self._texts.update(stronger._texts)
+        self._texts.update(overrides._texts)
 
 
 def read_variables(
-    variables: Mapping[str, Option[Any]], environ: Mapping[str, str], given: GivenOptions
-) -> GivenOptions:
+    variables: Mapping[str, Option[Any]], environ: Mapping[str, str], cli_options: OptionValues
+) -> OptionValues:
     """Return the options set by these environment variables, except those in `cli_options`. Raises InvalidRequest.
 
     If two variables set the same option, the later one wins.
     """
-    options = GivenOptions()
+    options = OptionValues()
     for variable, option in variables.items():
         text = environ.get(variable)
-        if not text or option in given:
+        if not text or option in cli_options:
             continue
-        if option.refusal and not option.value and not _is_on(text):
+        if option.rejection and not option.value and not _is_truthy(text):
             continue  # Turning off an unsupported flag is allowed.
         try:
             options.set(option, text)
@@ -164,32 +164,34 @@ class Command(NamedTuple):
     options: Sequence[Option[Any]]
     runs_program: bool = False
 
-    def parse(self, words: Sequence[str]) -> tuple[GivenOptions, list[str]]:
+    def parse(self, argv: Sequence[str]) -> tuple[OptionValues, list[str]]:
         """Return the options and the positional arguments. Raises InvalidRequest, HelpRequested."""
-        options = GivenOptions()
-        others: list[str] = []
-        rest = list(reversed(words))
+        options = OptionValues()
+        positionals: list[str] = []
+        rest = list(reversed(argv))
         while rest:
-            word = rest.pop()
-            if word == "--":
+            argument = rest.pop()
+            if argument == "--":
                 break
-            if word.startswith("--"):
-                self._read_long(word, rest, options)
-            elif word.startswith("-") and word != "-":
-                self._read_short(word, rest, options)
+            if argument.startswith("--"):
+                self._parse_long(argument, rest, options)
+            elif argument.startswith("-") and argument != "-":
+                self._parse_short(argument, rest, options)
             else:
-                others.append(word)
+                positionals.append(argument)
                 if self.runs_program:
                     break
         if HELP in options or USAGE in options:
             raise HelpRequested(self.help())
         if PRINT_VERSION in options:
             raise HelpRequested(VERSION)
-        return options, [*others, *reversed(rest)]
+        return options, [*positionals, *reversed(rest)]
 
-    def from_environment(self, environ: Mapping[str, str], given: GivenOptions) -> GivenOptions:
+    def from_environment(self, environ: Mapping[str, str], cli_options: OptionValues) -> OptionValues:
         """Return the options set by environment variables, except those in `cli_options`. Raises InvalidRequest."""
-        return read_variables({option.variable: option for option in self.options if option.variable}, environ, given)
+        return read_variables(
+            {option.variable: option for option in self.options if option.variable}, environ, cli_options
+        )
 
     def help(self) -> str:
         lines = [f"Usage: {self.name} [OPTION...] {self.arguments}".rstrip(), "", self.summary, ""]
@@ -201,13 +203,13 @@ class Command(NamedTuple):
     def _all_options(self) -> list[Option[Any]]:
         return [*self.options, HELP, USAGE, PRINT_VERSION]
 
-    def _read_long(self, word: str, rest: list[str], options: GivenOptions) -> None:
+    def _parse_long(self, argument: str, rest: list[str], options: OptionValues) -> None:
         """Parse --name or --name=value into `options`. A value in the next argument is popped from the `rest` stack."""
-        name, equals, text = word[2:].partition("=")
+        name, equals, text = argument[2:].partition("=")
         option = self._find_long(name)
         if equals and not option.value:
             raise InvalidRequest(f"option '--{option.name}' takes no value: pass --{option.name}")
-        options.set(option, text if equals else _value_after(option, rest))
+        options.set(option, text if equals else _pop_value(option, rest))
 
     def _find_long(self, name: str) -> Option[Any]:
         """Look up an option by long name or alias. As in Slurm, a unique prefix is enough. Raises InvalidRequest."""
@@ -221,23 +223,25 @@ class Command(NamedTuple):
             raise InvalidRequest(f"option '--{name}' is ambiguous: pass --{' or --'.join(sorted(found))}")
         from difflib import get_close_matches
 
-        close = get_close_matches(name, by_name, n=1, cutoff=0.7)
-        advice = f"pass --{close[0]}, or remove it" if close else f"remove it, or see {self.name} --help"
+        suggestions = get_close_matches(name, by_name, n=1, cutoff=0.7)
+        advice = f"pass --{suggestions[0]}, or remove it" if suggestions else f"remove it, or see {self.name} --help"
         raise InvalidRequest(f"unrecognized option '--{name}': {advice}")
 
-    def _read_short(self, word: str, rest: list[str], options: GivenOptions) -> None:
+    def _parse_short(self, argument: str, rest: list[str], options: OptionValues) -> None:
         """Parse an argument that holds one or more short options, such as `-QWn4`."""
-        for end, letter in enumerate(word[1:], 2):
+        for end, letter in enumerate(argument[1:], 2):
             option = next((option for option in self._all_options() if option.short == letter), None)
             if option is None:
-                raise InvalidRequest(f"unrecognized option '-{letter}' in {word}: remove it, or see {self.name} --help")
+                raise InvalidRequest(
+                    f"unrecognized option '-{letter}' in {argument}: remove it, or see {self.name} --help"
+                )
             if option.value:
-                options.set(option, word[end:] or _value_after(option, rest))
+                options.set(option, argument[end:] or _pop_value(option, rest))
                 return
             options.set(option, "")
 
 
-def _value_after(option: Option[Any], rest: list[str]) -> str:
+def _pop_value(option: Option[Any], rest: list[str]) -> str:
     """Return the value of an option that has no attached value. `rest` is the remaining arguments, next one last."""
     if option.implied is not None:
         return option.implied

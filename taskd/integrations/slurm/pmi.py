@@ -31,7 +31,7 @@ class PmiServer:
         self._barrier = threading.Barrier(size)
         self._threads: list[threading.Thread] = []
         self._has_mpi = False  # whether any rank has sent a request
-        self._left_early: int | None = None  # a rank that closed its socket without `finalize`
+        self._unfinalized_rank: int | None = None  # a rank that closed its socket without `finalize`
 
     def connect(self, rank: int) -> int:
         """Create the socket for a rank, and return the descriptor that its process inherits. The caller closes it."""
@@ -48,24 +48,24 @@ class PmiServer:
         command = ""
         with suppress(OSError), connection, connection.makefile("rb") as lines:
             while line := lines.readline(LINE_BYTES_MAX):
-                request = dict(word.partition("=")[::2] for word in line.decode("latin-1").split())
+                request = dict(pair.partition("=")[::2] for pair in line.decode("latin-1").split())
                 command = request.get("cmd", "")
                 self._has_mpi = True
-                self._fail_if_rank_left()
-                if answer := self._answer(rank, request):
-                    connection.sendall(f"cmd={answer}\n".encode("latin-1"))
+                self._fail_if_rank_exited_early()
+                if response := self._handle_request(rank, request):
+                    connection.sendall(f"cmd={response}\n".encode("latin-1"))
         if command != "finalize":
-            self._left_early = rank
-            self._fail_if_rank_left()
+            self._unfinalized_rank = rank
+            self._fail_if_rank_exited_early()
 
-    def _fail_if_rank_left(self) -> None:
+    def _fail_if_rank_exited_early(self) -> None:
         """Fail the step if a rank exited early, but only if the program uses MPI: other programs never finalize."""
-        if self._has_mpi and self._left_early is not None:
-            self._fail(f"task {self._left_early} exited without MPI_Finalize, so the others would wait forever")
+        if self._has_mpi and self._unfinalized_rank is not None:
+            self._fail(f"task {self._unfinalized_rank} exited without MPI_Finalize, so the others would wait forever")
 
-    def _answer(self, rank: int, request: Mapping[str, str]) -> str:
+    def _handle_request(self, rank: int, request: Mapping[str, str]) -> str:
         """Handle one request and return the response text after `cmd=`, or "" if the step must be terminated."""
-        fixed = {
+        static_responses = {
             "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=256 vallen_max=1024",
             "get_appnum": "appnum rc=0 appnum=0",
             "get_universe_size": f"universe_size rc=0 size={self._size}",
@@ -73,8 +73,8 @@ class PmiServer:
             "finalize": "finalize_ack rc=0",
         }
         match request:
-            case {"cmd": command} if command in fixed:
-                return fixed[command]
+            case {"cmd": command} if command in static_responses:
+                return static_responses[command]
             case {"cmd": "init", "pmi_version": "1"}:
                 return "response_to_init rc=0 pmi_version=1 pmi_subversion=1"
             case {"cmd": "put", "key": key, "value": value}:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.gres import GPU, GenericResource
-from taskd.integrations.slurm.parser import GivenOptions, Option
+from taskd.integrations.slurm.parser import Option, OptionValues
 
 GPU_OPTIONS = (opt.GRES, opt.GPUS, opt.GPUS_PER_NODE, opt.GPUS_PER_TASK)
 
@@ -31,7 +31,7 @@ class ResourceRequest(NamedTuple):
     models: list[str]
 
 
-def resources_of(options: GivenOptions) -> ResourceRequest:
+def requested_resources(options: OptionValues) -> ResourceRequest:
     """Return the tasks, CPUs, GPUs and memory that the options request.
 
     With --gpus-per-task or --ntasks-per-gpu, a missing task or GPU count is derived from the other. Raises
@@ -47,7 +47,7 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
             raise InvalidRequest("--ntasks-per-gpu needs a number of GPUs or tasks: add --gpus=N")
         tasks = tasks or gpus * tasks_per_gpu
         gpus = gpus or ceil(tasks / tasks_per_gpu)
-    cpus = _cpus(options, tasks or 1, gpus)
+    cpus = _required_cpus(options, tasks or 1, gpus)
     generic_resources = []
     for option in GPU_OPTIONS:
         listed = options.get(option) or ()
@@ -56,13 +56,13 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
         tasks=tasks,
         cpus=cpus,
         gpus=gpus,
-        memory_bytes=_memory_bytes(options, cpus, gpus),
+        memory_bytes=_required_memory_bytes(options, cpus, gpus),
         others={resource.name: resource.amount for resource in generic_resources if resource.name != GPU},
         models=list(dict.fromkeys(resource.model for resource in generic_resources if resource.model)),
     )
 
 
-def _gpus_for_job(options: GivenOptions) -> int:
+def _gpus_for_job(options: OptionValues) -> int:
     """Return the GPU count from --gpus-per-node or --gres, or else from --gpus. Raises InvalidRequest."""
     per_node = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
     total = gpu_count(options, opt.GPUS)
@@ -71,12 +71,12 @@ def _gpus_for_job(options: GivenOptions) -> int:
     return per_node or total
 
 
-def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> int:
+def gpu_count(options: OptionValues, option: Option[list[GenericResource]]) -> int:
     """Return the number of GPUs that one option requests."""
     return sum(resource.amount for resource in options.get(option) or () if resource.name == GPU)
 
 
-def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
+def _required_cpus(options: OptionValues, tasks: int, gpus: int) -> int:
     """Return the fewest CPUs that satisfy --cpus-per-task, --cpus-per-gpu and --mincpus. --overcommit shares CPUs."""
     tasks_with_cpus = 1 if options.get(opt.OVERCOMMIT) else tasks
     return max(
@@ -86,13 +86,13 @@ def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
     )
 
 
-def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
+def _required_memory_bytes(options: OptionValues, cpus: int, gpus: int) -> int:
     """Return the total memory from --mem, --mem-per-cpu or --mem-per-gpu, or 0 (no limit) if none is set."""
     factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
-    given = [option for option in factors if option in options]
-    if len(given) > 1:
+    specified = [option for option in factors if option in options]
+    if len(specified) > 1:
         raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu are mutually exclusive: keep only one of them")
-    if not given:
+    if not specified:
         return 0
-    size_bytes = options.get(given[0]) or 0
-    return factors[given[0]] * size_bytes
+    size_bytes = options.get(specified[0]) or 0
+    return factors[specified[0]] * size_bytes

@@ -17,13 +17,13 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import mpi
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.allocation import GPU_VARIABLES, JobAllocation, StepDemand, StepShare, acquire
-from taskd.integrations.slurm.environment import export_of
+from taskd.integrations.slurm.environment import parse_export
 from taskd.integrations.slurm.gres import GpuBinding
-from taskd.integrations.slurm.parser import GivenOptions, read_variables
-from taskd.integrations.slurm.resources import GPU_OPTIONS, gpu_count, resources_of
+from taskd.integrations.slurm.parser import OptionValues, read_variables
+from taskd.integrations.slurm.resources import GPU_OPTIONS, gpu_count, requested_resources
 from taskd.integrations.slurm.step_tasks import StepTasks
 from taskd.util.system import job_processes
-from taskd.util.system.programs import exit_code_of_status, find_program
+from taskd.util.system.programs import find_program, shell_exit_code
 
 NO_GPU = "-1"  # An index that matches no GPU.
 _EXACT_CPU_OPTIONS = (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)  # Without -c, each task of such a step has one CPU.
@@ -41,11 +41,11 @@ class StepPlan(NamedTuple):
     binding: GpuBinding
 
 
-def run_step(given: GivenOptions, command: Sequence[str]) -> int:
+def run_step(cli_options: OptionValues, command: Sequence[str]) -> int:
     """Run the tasks of a step, and return the highest exit code. Raises InvalidRequest."""
     directory = job_processes.state_directory(os.environ["TASKD_TASK_DIR"])
     allocation = JobAllocation.load(directory)
-    options = with_defaults(given, os.environ)
+    options = with_defaults(cli_options, os.environ)
     plan = plan_step(options, allocation, os.environ)
     if working_directory := options.get(opt.CHDIR):
         os.chdir(working_directory)
@@ -65,7 +65,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     environments = _task_environments(options, plan, share, allocation)
 
     if options.get(opt.PTY):
-        return _run_at_terminal(program, command, environments)
+        return _run_with_terminal(program, command, environments)
     code = StepTasks(options, program, command, environments, allocation).run()
     # A single task is allowed to run, because it may not use MPI at all. Its output does not pass through srun.
     if code and plan.tasks == 1 and mpi.needs_pmix(program):
@@ -74,7 +74,7 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
 
 
 def _task_environments(
-    options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
+    options: OptionValues, plan: StepPlan, share: StepShare, allocation: JobAllocation
 ) -> list[dict[str, str]]:
     """Return the environment of each task in a step, including its rank and GPUs."""
     # A step without dedicated GPUs shares the visible ones: as many as it requests, or all.
@@ -83,19 +83,19 @@ def _task_environments(
     environments = [common | {"SLURM_PROCID": str(task), "SLURM_LOCALID": str(task)} for task in range(plan.tasks)]
     if allocation.gpus:
         for task, environment in enumerate(environments):
-            environment.update(_gpu_variables(allocation, gpus, plan.binding.of_task(task, gpus)))
+            environment.update(_gpu_variables(allocation, gpus, plan.binding.devices_for_task(task, gpus)))
     return environments
 
 
-def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
+def _run_with_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
     """Run the tasks for --pty: task 0 gets this terminal, and the others get no input or output.
 
     As in Slurm, the step finishes when task 0 exits. Returns that task's exit code.
     """
     from subprocess import DEVNULL, Popen
 
-    for number in (signal.SIGINT, signal.SIGQUIT):  # These keys are meant for the task.
-        signal.signal(number, lambda number, frame: None)
+    for signal_number in (signal.SIGINT, signal.SIGQUIT):  # These keys are meant for the task.
+        signal.signal(signal_number, lambda signal_number, frame: None)
     first = Popen(command, executable=program, env=environments[0])
     others = [
         Popen(
@@ -107,16 +107,16 @@ def _run_at_terminal(program: str, command: Sequence[str], environments: list[di
     for other in others:
         other.kill()
         other.wait()
-    return exit_code_of_status(status)
+    return shell_exit_code(status)
 
 
-def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
+def with_defaults(cli_options: OptionValues, environ: Mapping[str, str]) -> OptionValues:
     """Return the command-line options, with defaults taken from the job's environment."""
-    options = read_variables(opt.SRUN_VARIABLES_INSIDE_JOB, environ, given)
-    options.update(given, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
+    options = read_variables(opt.SRUN_VARIABLES_INSIDE_JOB, environ, cli_options)
+    options.update(cli_options, [[*GPU_OPTIONS, opt.NTASKS_PER_GPU], [opt.CPUS_PER_TASK, opt.CPUS_PER_GPU]])
     tasks = options.get(opt.NTASKS) or 0
-    if 0 < (given.get(opt.NTASKS_PER_NODE) or 0) < tasks:
-        advice = f"For fewer tasks, pass --ntasks={given.text(opt.NTASKS_PER_NODE)}"
+    if 0 < (cli_options.get(opt.NTASKS_PER_NODE) or 0) < tasks:
+        advice = f"For fewer tasks, pass --ntasks={cli_options.text(opt.NTASKS_PER_NODE)}"
         print(
             f"srun: warning: --ntasks-per-node is ignored, because the step has {tasks} tasks. {advice}",
             file=sys.stderr,
@@ -124,26 +124,28 @@ def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptio
     return options
 
 
-def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping[str, str]) -> StepPlan:
+def plan_step(options: OptionValues, allocation: JobAllocation, environ: Mapping[str, str]) -> StepPlan:
     """Compute a step's tasks, CPUs, GPUs and memory. Raises InvalidRequest if the job cannot provide them."""
-    resources = resources_of(options)
+    resources = requested_resources(options)
     tasks = resources.tasks or 1
     cpus = resources.cpus
     if not any(option in options for option in _EXACT_CPU_OPTIONS):
         # Each task then gets the job's CPUs per task, if there are enough.
-        of_job = environ.get("SLURM_CPUS_PER_TASK", "")
-        cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
+        job_cpus_per_task = environ.get("SLURM_CPUS_PER_TASK", "")
+        cpus = max(cpus, min(allocation.cpus, tasks * (int(job_cpus_per_task) if job_cpus_per_task.isdecimal() else 1)))
     if options.get(opt.OVERCOMMIT):
         cpus = min(cpus, allocation.cpus)
-    names_gpus = any(option in options for option in (*GPU_OPTIONS, opt.NTASKS_PER_GPU))
+    specifies_gpus = any(option in options for option in (*GPU_OPTIONS, opt.NTASKS_PER_GPU))
     memory_bytes = resources.memory_bytes if allocation.memory_bytes else 0
-    plan = StepPlan(tasks, cpus, resources.gpus if names_gpus else None, memory_bytes, _binding(options))
-    if problem := _what_is_missing(plan, allocation) or _wrong_machine(options, allocation.host, environ):
+    plan = StepPlan(tasks, cpus, resources.gpus if specifies_gpus else None, memory_bytes, _gpu_binding(options))
+    if problem := _insufficient_resources_error(plan, allocation) or _host_mismatch_error(
+        options, allocation.host, environ
+    ):
         raise InvalidRequest(f"Unable to create step for job {environ['SLURM_JOB_ID']}: {problem}")
     return plan
 
 
-def _binding(options: GivenOptions) -> GpuBinding:
+def _gpu_binding(options: OptionValues) -> GpuBinding:
     """Return how to divide the step's GPUs among its tasks: by --gpu-bind, as other options imply, or not at all."""
     if (binding := options.get(opt.GPU_BIND)) is not None:
         return binding
@@ -154,7 +156,7 @@ def _binding(options: GivenOptions) -> GpuBinding:
     return GpuBinding()
 
 
-def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
+def _insufficient_resources_error(plan: StepPlan, allocation: JobAllocation) -> str:
     """Return an error message if the step needs more CPUs, GPUs or memory than the job has, else ""."""
     if plan.cpus > allocation.cpus:
         return (
@@ -171,17 +173,17 @@ def _what_is_missing(plan: StepPlan, allocation: JobAllocation) -> str:
     return ""
 
 
-def _wrong_machine(options: GivenOptions, host: str, environ: Mapping[str, str]) -> str:
+def _host_mismatch_error(options: OptionValues, host: str, environ: Mapping[str, str]) -> str:
     """Return an error message if the step's options exclude the job's machine, else ""."""
     names = {host, environ.get("SLURMD_NODENAME", host)}
-    wanted = options.get(opt.NODELIST) or names
+    requested = options.get(opt.NODELIST) or names
     excluded = options.get(opt.EXCLUDE) or ()
-    if names.isdisjoint(wanted) or names.intersection(excluded):
+    if names.isdisjoint(requested) or names.intersection(excluded):
         return f"the job runs only on {host}: remove --nodelist and --exclude from srun"
     return ""
 
 
-def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDemand, options: GivenOptions) -> StepShare:
+def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDemand, options: OptionValues) -> StepShare:
     """Wait until enough of the job's resources are free, and acquire them.
 
     Raises InvalidRequest if that takes longer than --immediate allows.
@@ -191,13 +193,14 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
         if not options.get(opt.QUIET):
             print("srun: waiting for other steps of this job to finish", file=sys.stderr, flush=True)
 
-    def give_up(number: int, frame: FrameType | None) -> None:
+    def on_timeout(signal_number: int, frame: FrameType | None) -> None:
         """Handle the SIGALRM that ends the wait when the --immediate timeout expires."""
         raise InvalidRequest("other steps are using the job's resources: remove --immediate, or add --overlap")
 
-    for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning meant for running tasks must not kill a waiting step.
-        signal.signal(number, lambda number, frame: None)
-    signal.signal(signal.SIGALRM, give_up)
+    # A warning meant for running tasks must not kill a waiting step.
+    for signal_number in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(signal_number, lambda signal_number, frame: None)
+    signal.signal(signal.SIGALRM, on_timeout)
     signal.alarm(options.get(opt.IMMEDIATE) or 0)  # 0: no alarm
     share = acquire(directory, allocation, demand, on_wait)
     signal.alarm(0)
@@ -206,16 +209,16 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
 
 def _visible_gpus(allocation: JobAllocation) -> list[str]:
     """Return the job's GPUs, or the enclosing task's if srun runs inside a step."""
-    of_task = os.environ.get("SLURM_STEP_GPUS")
-    return of_task.split(",") if of_task else allocation.gpus
+    step_gpus = os.environ.get("SLURM_STEP_GPUS")
+    return step_gpus.split(",") if step_gpus else allocation.gpus
 
 
 def _step_variables(
-    options: GivenOptions, plan: StepPlan, share: StepShare, allocation: JobAllocation
+    options: OptionValues, plan: StepPlan, share: StepShare, allocation: JobAllocation
 ) -> dict[str, str]:
     """Return the environment shared by a step's tasks: the --export variables and the step's SLURM_* variables."""
     environ = os.environ
-    export = export_of(options.text(opt.EXPORT), environ)
+    export = parse_export(options.text(opt.EXPORT), environ)
     variables = {name: value for name, value in environ.items() if export.is_all or name.startswith(_ALWAYS_EXPORTED)}
     variables |= export.variables
     variables |= {
@@ -242,12 +245,12 @@ def _step_variables(
     return variables
 
 
-def _gpu_variables(allocation: JobAllocation, of_step: Sequence[str], of_task: Sequence[str]) -> dict[str, str]:
+def _gpu_variables(allocation: JobAllocation, step_gpus: Sequence[str], task_gpus: Sequence[str]) -> dict[str, str]:
     """Return the variables that restrict a task to `task_gpus`, a subset of its step's GPUs.
 
     A variable such as CUDA_VISIBLE_DEVICES is set only if the job started with it or the script has since set it.
     """
-    visible = ",".join(of_task)
-    of_script = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)
-    variables = dict.fromkeys((*allocation.gpu_variables, *of_script), visible or NO_GPU)
-    return variables | {"SLURM_STEP_GPUS": visible, "SLURM_GPUS_ON_NODE": str(len(of_step))}
+    visible = ",".join(task_gpus)
+    script_variables = (name for name in (*GPU_VARIABLES, "GPU_DEVICE_ORDINAL") if name in os.environ)
+    variables = dict.fromkeys((*allocation.gpu_variables, *script_variables), visible or NO_GPU)
+    return variables | {"SLURM_STEP_GPUS": visible, "SLURM_GPUS_ON_NODE": str(len(step_gpus))}

@@ -16,19 +16,19 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from taskd.integrations.slurm import options as opt
-from taskd.integrations.slurm.mpi import OPEN_MPI_SIGNS
-from taskd.integrations.slurm.output_files import OutputFiles, file_name, without_inherited_array
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.mpi import OPEN_MPI_ERROR_MARKERS
+from taskd.integrations.slurm.output_files import OutputFiles, expand_pattern, without_inherited_array
+from taskd.integrations.slurm.parser import OptionValues
 
 CHUNK_BYTES = 64 << 10
 LINE_BYTES_MAX = 1 << 20
-END_CHECK_MS = 200
+EXIT_POLL_MS = 200
 
 
 class StepStreams:
     """Opens the streams of all tasks. Threads copy the data that tasks cannot read or write directly."""
 
-    def __init__(self, options: GivenOptions, tasks: int) -> None:
+    def __init__(self, options: OptionValues, tasks: int) -> None:
         self._options = options
         self._tasks = tasks
         self._output_files = OutputFiles(appends=bool(options.get(opt.OPEN_MODE)))
@@ -36,8 +36,8 @@ class StepStreams:
         self._feeders: list[threading.Thread] = []
         self._writers: list[threading.Thread] = []
         self._write_lock = threading.Lock()
-        self._have_tasks_ended = False
-        self.shows_open_mpi = False  # whether a task printed Open MPI's error about srun
+        self._have_tasks_exited = False
+        self.has_open_mpi_error = False  # whether a task printed Open MPI's error about srun
 
     def open_for(self, task: int, variables: Mapping[str, str]) -> tuple[int, int, int]:
         """Open a task's stdin, stdout and stderr. The caller closes the descriptors. Raises OSError."""
@@ -55,7 +55,7 @@ class StepStreams:
 
     def finish(self) -> None:
         """Wait until all task output is written. Call this after the tasks have exited."""
-        self._have_tasks_ended = True
+        self._have_tasks_exited = True
         for thread in self._writers:
             thread.join()
 
@@ -65,10 +65,10 @@ class StepStreams:
         If several tasks read srun's stdin from a file or a pipe, each gets a pipe with a full copy.
         """
         pattern = self._options.text(opt.INPUT)
-        if _is_left_out(pattern, task):
+        if _is_discarded(pattern, task):
             return os.open(os.devnull, os.O_RDONLY)
         if _is_file(pattern):
-            return os.open(file_name(pattern, without_inherited_array(variables)), os.O_RDONLY)
+            return os.open(expand_pattern(pattern, without_inherited_array(variables)), os.O_RDONLY)
         if self._tasks == 1 or pattern.isdecimal() or stat.S_ISCHR(os.fstat(0).st_mode):
             return os.dup(0)
         self._shared_input = self._shared_input or SharedInput()
@@ -81,11 +81,11 @@ class StepStreams:
 
         If lines need a label or could interleave with other tasks' lines, it is a pipe that a thread copies from.
         """
-        if _is_left_out(pattern, task):
+        if _is_discarded(pattern, task):
             return os.open(os.devnull, os.O_WRONLY)
         file = None
         if _is_file(pattern):
-            file = self._output_files.open(file_name(pattern, without_inherited_array(variables)))
+            file = self._output_files.open(expand_pattern(pattern, without_inherited_array(variables)))
         target = stream if file is None else file
         has_label = self._options.get(opt.LABEL)
         if not has_label and (self._tasks == 1 or self._options.get(opt.UNBUFFERED)):
@@ -97,43 +97,43 @@ class StepStreams:
 
     def _copy_lines(self, source: int, target: int, label: bytes) -> None:
         """Copy whole lines, so that output from different tasks is not interleaved. Very long lines are split."""
-        held = b""
+        pending = b""
         is_line_start = True
         # If the target fails, the pipe is closed, so the task gets SIGPIPE as if it wrote there itself.
         with suppress(OSError), open(source, "rb", buffering=0) as pipe:
             while data := self._read_output(pipe):
-                held += data
-                end = held.rfind(b"\n") + 1
-                if not end and len(held) >= LINE_BYTES_MAX:
-                    end = len(held)
+                pending += data
+                end = pending.rfind(b"\n") + 1
+                if not end and len(pending) >= LINE_BYTES_MAX:
+                    end = len(pending)
                 if end:
-                    self._write(target, _labelled(held[:end], label, is_line_start))
-                    is_line_start = held[:end].endswith(b"\n")
-                    held = held[end:]
-            if held:
-                self._write(target, _labelled(held + b"\n", label, is_line_start) if label else held)
+                    self._write(target, _prefix_lines(pending[:end], label, is_line_start))
+                    is_line_start = pending[:end].endswith(b"\n")
+                    pending = pending[end:]
+            if pending:
+                self._write(target, _prefix_lines(pending + b"\n", label, is_line_start) if label else pending)
 
     def _read_output(self, pipe: io.FileIO) -> bytes:
         """Read the next chunk. Return b"" at EOF, or once the tasks have exited even if a detached process holds the
         pipe.
         """
-        waiting = select.poll()
-        waiting.register(pipe, select.POLLIN)
+        poller = select.poll()
+        poller.register(pipe, select.POLLIN)
         while True:
-            is_last_try = self._have_tasks_ended
-            if waiting.poll(END_CHECK_MS):
+            is_last_try = self._have_tasks_exited
+            if poller.poll(EXIT_POLL_MS):
                 return pipe.read(CHUNK_BYTES)
             if is_last_try:
                 return b""
 
     def _write(self, target: int, data: bytes) -> None:
         """Write output under the lock, and record whether it contains Open MPI's error about srun."""
-        self.shows_open_mpi |= any(sign in data for sign in OPEN_MPI_SIGNS)
+        self.has_open_mpi_error |= any(marker in data for marker in OPEN_MPI_ERROR_MARKERS)
         with self._write_lock, open(target, "wb", closefd=False) as file:
             file.write(data)
 
 
-def _labelled(text: bytes, label: bytes, is_line_start: bool) -> bytes:
+def _prefix_lines(text: bytes, label: bytes, is_line_start: bool) -> bytes:
     return (label if is_line_start else b"") + text[:-1].replace(b"\n", b"\n" + label) + text[-1:]
 
 
@@ -142,7 +142,7 @@ def _is_file(pattern: str) -> bool:
     return pattern.lower() not in ("", "all", "none") and not pattern.isdecimal()
 
 
-def _is_left_out(pattern: str, task: int) -> bool:
+def _is_discarded(pattern: str, task: int) -> bool:
     """Whether a task's stream is /dev/null, because the option is `none` or selects another task."""
     return pattern.lower() == "none" or (pattern.isdecimal() and int(pattern) != task)
 

@@ -15,16 +15,16 @@ from contextlib import suppress
 from taskd.integrations.slurm import mpi
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm.allocation import JobAllocation
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.parser import OptionValues
 from taskd.integrations.slurm.pmi import PmiServer
 from taskd.integrations.slurm.step_streams import StepStreams
 from taskd.util.system import job_processes, linux
-from taskd.util.system.programs import exit_code_of_status, is_shell_script, why_not_started
+from taskd.util.system.programs import exec_error_message, is_shell_script, shell_exit_code
 
 KILL_WAIT_S = 30.0  # Time between SIGTERM and SIGKILL when srun terminates its tasks.
-LEFTOVERS_S = 2.0
+LEFTOVER_GRACE_S = 2.0
 WAIT_S_MAX = 86_400.0
-_NOT_PASSED_ON = frozenset({signal.SIGCHLD, signal.SIGPIPE})
+_UNFORWARDED_SIGNALS = frozenset({signal.SIGCHLD, signal.SIGPIPE})
 
 
 class StepTasks:
@@ -32,7 +32,7 @@ class StepTasks:
 
     def __init__(
         self,
-        options: GivenOptions,
+        options: OptionValues,
         program: str,
         command: Sequence[str],
         environments: Sequence[Mapping[str, str]],
@@ -74,8 +74,8 @@ class StepTasks:
             self._send_signal(signal.SIGKILL)  # As in Slurm, a step leaves no processes behind.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGINT})
         self._streams.finish()
-        if self._exit_code and self._streams.shows_open_mpi:
-            _report("this is an Open MPI program: start it with mpirun instead of srun")
+        if self._exit_code and self._streams.has_open_mpi_error:
+            _report_error("this is an Open MPI program: start it with mpirun instead of srun")
         return self._exit_code
 
     def _start_all(self) -> None:
@@ -86,15 +86,15 @@ class StepTasks:
             variables = dict(environment)
             if self._may_use_mpi:
                 inherited.append(self._pmi.connect(task))
-                variables |= mpi.variables(task, len(self._environments), inherited[0])
+                variables |= mpi.rank_variables(task, len(self._environments), inherited[0])
             try:
                 self._running[task] = self._start(variables, files, inherited)
             except OSError as error:
-                lacks_line = error.errno == errno.ENOEXEC and is_shell_script(self._program)
-                _report(
+                is_missing_shebang = error.errno == errno.ENOEXEC and is_shell_script(self._program)
+                _report_error(
                     f"start {self._program} with the line #!/bin/bash"
-                    if lacks_line
-                    else why_not_started(error, self._program)
+                    if is_missing_shebang
+                    else exec_error_message(error, self._program)
                 )
                 self._exit_code = error.errno or 1
                 self._terminate("a task could not start")
@@ -128,12 +128,16 @@ class StepTasks:
         wait_s = min(self._terminate_at, self._kill_at) - time.monotonic()
         event = signal.sigtimedwait(signal.valid_signals(), max(0.0, min(wait_s, WAIT_S_MAX)))
         # The shim sends its signals to the tasks itself.
-        if event is not None and event.si_signo not in _NOT_PASSED_ON and event.si_pid != self._allocation.shim_pid:
+        if (
+            event is not None
+            and event.si_signo not in _UNFORWARDED_SIGNALS
+            and event.si_pid != self._allocation.shim_pid
+        ):
             self._send_signal(event.si_signo)
         for task, process in list(self._running.items()):
             if process.poll() is not None:
                 del self._running[task]
-                self._on_task_ended(task, process.returncode)
+                self._on_task_exited(task, process.returncode)
         if self._pmi.problem:
             self._exit_code = self._exit_code or 1
             self._terminate(self._pmi.problem)
@@ -144,12 +148,12 @@ class StepTasks:
             self._kill_at = math.inf
             self._send_signal(signal.SIGKILL)
 
-    def _on_task_ended(self, task: int, status: int) -> None:
+    def _on_task_exited(self, task: int, status: int) -> None:
         """Record a task's exit status and report a failure. Then apply --kill-on-bad-exit or --wait to the others."""
-        self._exit_code = max(self._exit_code, exit_code_of_status(status))
+        self._exit_code = max(self._exit_code, shell_exit_code(status))
         if status:
-            how = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
-            _report(f"{self._allocation.host}: task {task}: {how}")
+            description = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
+            _report_error(f"{self._allocation.host}: task {task}: {description}")
         wait_s = self._options.get(opt.WAIT_FOR_OTHERS)
         if status and self._options.get(opt.KILL_ON_BAD_EXIT):
             self._terminate(f"task {task} failed")
@@ -159,12 +163,14 @@ class StepTasks:
 
     def _wait_for_leftovers(self) -> None:
         """Briefly wait for leftover processes, such as `gzip` in `tee >(gzip)`, to finish."""
-        give_up_at = time.monotonic() + LEFTOVERS_S
+        deadline = time.monotonic() + LEFTOVER_GRACE_S
         while any(map(_has_processes, self._groups)) and not self._is_terminating:
-            if time.monotonic() > give_up_at:
-                _report(f"the step left processes behind, which are killed after {LEFTOVERS_S:g} s. End it with `wait`")
+            if time.monotonic() > deadline:
+                _report_error(
+                    f"the step left processes behind, which are killed after {LEFTOVER_GRACE_S:g} s. End it with `wait`"
+                )
                 return
-            time.sleep(LEFTOVERS_S / 100)
+            time.sleep(LEFTOVER_GRACE_S / 100)
 
     def _terminate(self, reason: str) -> None:
         """Report the reason, send SIGTERM to all tasks, and schedule SIGKILL. Only the first call sends anything."""
@@ -172,15 +178,15 @@ class StepTasks:
         if self._running and not self._is_terminating:
             self._is_terminating = True
             self._kill_at = time.monotonic() + KILL_WAIT_S
-            _report(f"terminating all tasks because {reason}")
+            _report_error(f"terminating all tasks because {reason}")
             self._send_signal(signal.SIGTERM)
 
-    def _send_signal(self, number: int) -> None:
+    def _send_signal(self, signal_number: int) -> None:
         for group in self._groups:
             # An exited task's process group may be empty and its ID reused.
             with suppress(ProcessLookupError, PermissionError):
-                if _is_in_own_session(group):
-                    os.killpg(group, number)
+                if _is_in_our_session(group):
+                    os.killpg(group, signal_number)
 
 
 def _has_processes(group: int) -> bool:
@@ -191,7 +197,7 @@ def _has_processes(group: int) -> bool:
     return True
 
 
-def _is_in_own_session(group: int) -> bool:
+def _is_in_our_session(group: int) -> bool:
     """Whether a process group is still in srun's session, so its ID was not reused by an unrelated process."""
     try:
         return os.getsid(group) == os.getsid(0)
@@ -202,11 +208,11 @@ def _is_in_own_session(group: int) -> bool:
 def _prepare_task() -> None:
     """Between fork and exec, make the task die with srun and inherit no blocked or ignored signals."""
     linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
-    for number in (signal.SIGINT, signal.SIGQUIT):  # A shell ignores these for `srun ... &`.
-        signal.signal(number, signal.SIG_DFL)
+    for signal_number in (signal.SIGINT, signal.SIGQUIT):  # A shell ignores these for `srun ... &`.
+        signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
-def _report(text: str) -> None:
+def _report_error(message: str) -> None:
     with suppress(OSError):
-        print(f"srun: error: {text}", file=sys.stderr, flush=True)
+        print(f"srun: error: {message}", file=sys.stderr, flush=True)

@@ -12,7 +12,7 @@ from typing import Any
 from taskd.client.request import Json
 from taskd.integrations.slurm import environment
 from taskd.integrations.slurm import options as opt
-from taskd.integrations.slurm.parser import GivenOptions, Option
+from taskd.integrations.slurm.parser import Option, OptionValues
 
 # These options have an equivalent or only affect sbatch's own output. Any other is reported as untranslated.
 _TRANSLATED: set[Option[Any]] = {
@@ -23,7 +23,7 @@ _TRANSLATED: set[Option[Any]] = {
     *(opt.PRIORITY, opt.NICE, opt.TIME, opt.JOB_NAME, opt.ACCOUNT, opt.EXPORT, opt.ARRAY, opt.WRAP),
     *(opt.REQUEUE, opt.NO_REQUEUE, opt.WAIT, opt.PARSABLE, opt.QUIET, opt.TEST_ONLY, opt.IGNORE_PBS),
 }
-_NEAREST: dict[Option[Any], str] = {
+_CLOSEST_EQUIVALENTS: dict[Option[Any], str] = {
     opt.OUTPUT: "see `taskd logs`",
     opt.ERROR: "see `taskd logs`",
     opt.MAIL_TYPE: "see --notify",
@@ -31,7 +31,7 @@ _NEAREST: dict[Option[Any], str] = {
 }
 # Programs often read these variables, so the task gets them even if the script does not reference them.
 _ALWAYS_SET = re.compile(r"SLURM_ARRAY_TASK_.*|SLURM_CPUS_PER_TASK")
-_OF_EACH_MACHINE = re.compile(
+_MACHINE_SPECIFIC = re.compile(
     r"HOME|USER|LOGNAME|SHELL|PWD|OLDPWD|TMPDIR|HOSTNAME|PATH|LD_LIBRARY_PATH|VIRTUAL_ENV|CONDA_.*|SLURM.*|_"
 )
 _SLURM_COMMAND = re.compile(r"\b(?:srun|sbatch|scontrol|scancel|squeue|sacct)\b")
@@ -48,32 +48,32 @@ class SubmitCommand:
     """
 
     def __init__(
-        self, task: Json, options: GivenOptions, script: str, words: Sequence[str], environ: Mapping[str, str]
+        self, task: Json, options: OptionValues, script: str, script_argv: Sequence[str], environ: Mapping[str, str]
     ) -> None:
         self._task = task
         self._options = options
-        self._words = words
+        self._script_argv = script_argv
         self._environ = environ
         first_line, _, self._body = script.partition("\n")
         self._interpreter = first_line.removeprefix("#!").strip().split(maxsplit=1)
         self._code = re.sub(r"(?m)^[ \t]*#.*", "", script)
-        self._named_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
+        self._referenced_variables = {*re.findall(r"\$\{?(\w+)", self._code), *re.findall(r"\bSLURMD?_\w+", self._code)}
 
     def advice(self) -> str:
         """Return a message with the equivalent `taskd submit` command and the job features that it cannot provide."""
-        if not self._words and opt.WRAP not in self._options:
+        if not self._script_argv and opt.WRAP not in self._options:
             return "For a command that uploads this directory, pass the script to sbatch as a file"
-        words = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_words()]
-        words += [f"--env={variable}" for variable in self._variables()]
+        argv = ["taskd", "submit", "--project", "--fetch", "*", "--wait", *self._option_arguments()]
+        argv += [f"--env={variable}" for variable in self._env_arguments()]
         lines = [
             "This command uploads the directory and fetches new files afterward:",
-            f"  {shlex.join([*words, '--shell', self._shell_line()])}",
+            f"  {shlex.join([*argv, '--shell', self._shell_line()])}",
         ]
-        if lacking := list(self._untranslated()):
-            lines.append(f"It has no equivalent for {', '.join(lacking)}")
+        if untranslated := list(self._untranslated()):
+            lines.append(f"It has no equivalent for {', '.join(untranslated)}")
         return "\n".join(lines)
 
-    def _option_words(self) -> Iterator[str]:
+    def _option_arguments(self) -> Iterator[str]:
         """Yield the `taskd submit` options that reproduce the job's task fields."""
         task = self._task
         array = task.get("array", {})
@@ -104,26 +104,26 @@ class SubmitCommand:
         if task["exclusive"]:
             yield "--exclusive"
 
-    def _variables(self) -> Iterator[str]:
+    def _env_arguments(self) -> Iterator[str]:
         """Yield the --env values. The submitter's variables are passed by name only, because they may hold
         passwords.
         """
         for name, value in self._task["env"].items():
-            is_used = name in self._named_variables or _ALWAYS_SET.fullmatch(name)
-            if is_used and name not in self._known_on_worker():
+            is_used = name in self._referenced_variables or _ALWAYS_SET.fullmatch(name)
+            if is_used and name not in self._worker_variables():
                 yield f"{name}={value}"
-        export = environment.export_of(self._options.text(opt.EXPORT), self._environ)
+        export = environment.parse_export(self._options.text(opt.EXPORT), self._environ)
         for name, value in export.variables.items():
             yield name if self._environ.get(name) == value else f"{name}={value}"
-        inherited = environment.of_submitter(self._environ) if export.is_all else {}
-        for name in sorted(self._named_variables.intersection(inherited).difference(export.variables)):
-            if not _OF_EACH_MACHINE.fullmatch(name):
+        inherited = environment.inheritable_variables(self._environ) if export.is_all else {}
+        for name in sorted(self._referenced_variables.intersection(inherited).difference(export.variables)):
+            if not _MACHINE_SPECIFIC.fullmatch(name):
                 yield name
 
-    def _known_on_worker(self) -> dict[str, str]:
+    def _worker_variables(self) -> dict[str, str]:
         """Map the Slurm variables whose values are known only on the worker to shell expressions for them."""
         variables = {"SLURM_ARRAY_TASK_ID": "$TASKD_INDEX"} if "array" in self._task else {}
-        if "SLURM_SUBMIT_DIR" in self._named_variables:
+        if "SLURM_SUBMIT_DIR" in self._referenced_variables:
             variables["SLURM_SUBMIT_DIR"] = "$PWD"
         return variables
 
@@ -132,14 +132,14 @@ class SubmitCommand:
 
         The shebang interpreter is invoked explicitly, because a job script need not be executable.
         """
-        if self._words:
-            arguments = [os.path.relpath(self._words[0]), *self._words[1:]]
+        if self._script_argv:
+            arguments = [os.path.relpath(self._script_argv[0]), *self._script_argv[1:]]
         else:
             arguments = ["-c", self._body.rstrip("\n")]
         command = shlex.join([*self._interpreter, *arguments])
         if "array" in self._task:
             command = re.sub(r"\{#?\}", r"{\g<0>}", command)  # These braces are not placeholders.
-        assignments = [f"{name}={value}" for name, value in self._known_on_worker().items()]
+        assignments = [f"{name}={value}" for name, value in self._worker_variables().items()]
         return " ".join([*assignments, "exec", command])
 
     def _untranslated(self) -> Iterator[str]:
@@ -149,10 +149,14 @@ class SubmitCommand:
         for option in self._options:
             has_effect = bool(option.help)
             if has_effect and option not in _TRANSLATED:
-                yield f"--{option.name} ({_NEAREST[option]})" if option in _NEAREST else f"--{option.name}"
-        unset = self._named_variables - self._task["env"].keys() - self._known_on_worker().keys()
+                yield (
+                    f"--{option.name} ({_CLOSEST_EQUIVALENTS[option]})"
+                    if option in _CLOSEST_EQUIVALENTS
+                    else f"--{option.name}"
+                )
+        unset = self._referenced_variables - self._task["env"].keys() - self._worker_variables().keys()
         yield from (f"${name}" for name in sorted(unset) if name.startswith("SLURM"))
         yield from dict.fromkeys(_SLURM_COMMAND.findall(self._code))
-        here = os.getcwd()
-        if any(here in text for text in (self._code, *self._words[1:])):
-            yield f"the path {here} (write it as a relative path)"
+        cwd = os.getcwd()
+        if any(cwd in text for text in (self._code, *self._script_argv[1:])):
+            yield f"the path {cwd} (write it as a relative path)"

@@ -25,13 +25,15 @@ class Column(NamedTuple, Generic[Row]):
 class _Cell(NamedTuple, Generic[Row]):
     column: Column[Row]
     width: int  # 0: as wide as the text
-    is_right: bool
+    is_right_aligned: bool
     suffix: str
 
-    def fitted(self, text: str) -> str:
+    def render(self, text: str) -> str:
         """Truncate or pad the text to the cell's width, and append the literal text that follows it in the format."""
         if self.width:
-            text = text[: self.width].rjust(self.width) if self.is_right else text[: self.width].ljust(self.width)
+            text = (
+                text[: self.width].rjust(self.width) if self.is_right_aligned else text[: self.width].ljust(self.width)
+            )
         return text + self.suffix
 
 
@@ -54,7 +56,7 @@ class Layout(Generic[Row]):
         return cls(
             prefix,
             [
-                _Cell(_by_letter(letter, columns), int(width or 0), bool(dot), suffix)
+                _Cell(_column_by_letter(letter, columns), int(width or 0), bool(dot), suffix)
                 for dot, width, letter, suffix in fields
             ],
         )
@@ -65,11 +67,11 @@ class Layout(Generic[Row]):
         by_name = {name.lower(): column for column in columns for name in column.names}
         cells = []
         for field in filter(None, template.split(",")):
-            name, colon, form = field.partition(":")
+            name, colon, spec = field.partition(":")
             if name.lower() not in by_name:
                 known = ", ".join(name for column in columns for name in column.names)
                 raise InvalidRequest(f"unknown field {name}. Valid fields are {known}")
-            found = re.fullmatch(r"(\.?)([0-9]{0,4})(.*)", form, re.DOTALL)
+            found = re.fullmatch(r"(\.?)([0-9]{0,4})(.*)", spec, re.DOTALL)
             assert found is not None  # Each part of the pattern is optional.
             dot, digits, suffix = found.groups()
             width = int(digits or 0) if colon else DEFAULT_WIDTH
@@ -77,10 +79,10 @@ class Layout(Generic[Row]):
         return cls("", cells)
 
     def header(self) -> str:
-        return self._prefix + "".join(cell.fitted(cell.column.title) for cell in self._cells)
+        return self._prefix + "".join(cell.render(cell.column.title) for cell in self._cells)
 
     def line(self, row: Row) -> str:
-        return self._prefix + "".join(cell.fitted(printable(cell.column.text(row))) for cell in self._cells)
+        return self._prefix + "".join(cell.render(printable(cell.column.text(row))) for cell in self._cells)
 
 
 def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
@@ -88,7 +90,7 @@ def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]])
     result = list(rows)
     # Sorting is stable, so the most significant column is sorted last.
     for minus, letter in reversed(re.findall(r"(-?)([A-Za-z])", order)):
-        keyed = [(_sort_key(_by_letter(letter, columns).text(row)), row) for row in result]
+        keyed = [(_sort_key(_column_by_letter(letter, columns).text(row)), row) for row in result]
         result = [row for _, row in sorted(keyed, key=lambda pair: pair[0], reverse=bool(minus))]
     return result
 
@@ -103,7 +105,7 @@ def _sort_key(text: str) -> list[tuple[int, str]]:
     return [(len(parts), ""), *parts] if is_duration else parts
 
 
-def _by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
+def _column_by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
     for column in columns:
         if column.letter == letter:
             return column
@@ -115,4 +117,4 @@ def printable(text: str) -> str:
     """Replace control characters in untrusted text, because they could break a table or control the terminal."""
     if text.isprintable():
         return text
-    return "".join(letter if letter.isprintable() else "?" for letter in text)
+    return "".join(char if char.isprintable() else "?" for char in text)

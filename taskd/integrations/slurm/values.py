@@ -22,31 +22,31 @@ _UNITS_S = {"": 1, "second": 1, "minute": 60, "hour": 3600, "day": 86400, "week"
 _ARRAY_ADVICE = "specify numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20"
 
 
-def integer(text: str) -> int:
+def parse_integer(text: str) -> int:
     if re.fullmatch(r"[-+]?[0-9]{1,9}", text.strip()) is None:
         raise ValueError("specify an integer")
     return int(text)
 
 
-def count(text: str) -> int:
+def parse_count(text: str) -> int:
     """Parse a non-negative integer."""
-    if integer(text) < 0:
+    if parse_integer(text) < 0:
         raise ValueError("specify a non-negative number")
     return int(text)
 
 
-def positive(text: str) -> int:
-    if integer(text) < 1:
+def parse_positive(text: str) -> int:
+    if parse_integer(text) < 1:
         raise ValueError("specify a number of 1 or more")
     return int(text)
 
 
-def words(text: str) -> list[str]:
+def split_commas(text: str) -> list[str]:
     """Split a comma-separated list, dropping empty items."""
-    return [word for word in text.split(",") if word]
+    return [item for item in text.split(",") if item]
 
 
-def size_bytes(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Parse a size such as 4G. A number without a unit is in MiB."""
     found = re.fullmatch(r"([0-9]{1,12})(?:([KMGT])I?B?)?", text.strip().upper())
     if found is None:
@@ -54,7 +54,7 @@ def size_bytes(text: str) -> int:
     return int(found[1]) * _UNITS_BYTES[found[2] or "M"]
 
 
-def time_limit_s(text: str) -> int:
+def parse_time_limit_s(text: str) -> int:
     """Parse a time limit: `90` (minutes), `1:30:00`, or `2-12` (days-hours). Rounds up to minutes; 0 is unlimited."""
     if text.upper() in ("UNLIMITED", "INFINITE", "-1"):
         return 0
@@ -62,15 +62,15 @@ def time_limit_s(text: str) -> int:
     if found is None:
         raise ValueError("specify minutes, HOURS:MINUTES:SECONDS or DAYS-HOURS, such as 90, 1:30:00 or 2-12")
     days, *parts = (int(part or 0) for part in found.groups())
-    begins_with_hours = bool(found[1] or found[4])
-    hours, minutes, seconds = parts if begins_with_hours else [0, *parts[:2]]
+    starts_with_hours = bool(found[1] or found[4])
+    hours, minutes, seconds = parts if starts_with_hours else [0, *parts[:2]]
     limit_s = ((days * 24 + hours) * 60 + minutes + (seconds + 59) // 60) * 60
     if limit_s > LIMIT_S_MAX:
         raise ValueError("specify at most ten years, or UNLIMITED")
     return limit_s
 
 
-def instant_utc(text: str, *, is_past: bool = False) -> float:
+def parse_time_utc(text: str, *, is_past: bool = False) -> float:
     """Parse a local time (`now+1hour`, `now-2days`, `16:00`, `4pm`, `tomorrow`, `2027-01-20T12:34`) as a Unix time.
 
     A time without a date means its next occurrence, or today if `is_past`.
@@ -91,17 +91,17 @@ def instant_utc(text: str, *, is_past: bool = False) -> float:
     if is_past and re.fullmatch(r"[0-9]{1,2}(:[0-9]{2})+", lowered):
         lowered = f"today {lowered}"
     try:
-        return values.instant_utc(lowered, time.time(), None)
+        return values.parse_time_utc(lowered, time.time(), None)
     except ValueError:
         raise ValueError("specify a time such as now+1hour, 16:00, tomorrow or 2027-01-20T12:34") from None
 
 
-def past_instant_utc(text: str) -> float:
+def parse_past_time_utc(text: str) -> float:
     """Like `parse_time_utc`, but a time without a date means today, as sacct requires."""
-    return instant_utc(text, is_past=True)
+    return parse_time_utc(text, is_past=True)
 
 
-def signal_number(text: str) -> int:
+def parse_signal(text: str) -> int:
     """Parse a signal number or name, with or without SIG."""
     known = signal.Signals.__members__.get("SIG" + text.upper().removeprefix("SIG"))
     if known is not None:
@@ -119,7 +119,7 @@ class WarningSignal(NamedTuple):
     is_for_script: bool  # False: for the srun tasks
 
 
-def warning_signal(text: str) -> WarningSignal:
+def parse_warning_signal(text: str) -> WarningSignal:
     """Parse a --signal value such as `B:USR1@90`."""
     prefix, _, rest = text.rpartition(":")
     name, _, before = rest.partition("@")
@@ -127,7 +127,7 @@ def warning_signal(text: str) -> WarningSignal:
     seconds = before or str(DEFAULT_WARNING_S)
     if not flags.issubset("BR") or not seconds.isdecimal():
         raise ValueError("specify SIGNAL@SECONDS, such as USR1@90 or B:USR1@90")
-    return WarningSignal(signal_number(name), int(seconds), is_for_script="B" in flags)
+    return WarningSignal(parse_signal(name), int(seconds), is_for_script="B" in flags)
 
 
 class ArrayIndexes(NamedTuple):
@@ -138,17 +138,17 @@ class ArrayIndexes(NamedTuple):
     max_concurrent: int
 
 
-def array_indexes(text: str) -> ArrayIndexes:
+def parse_array_indexes(text: str) -> ArrayIndexes:
     """Parse an --array value such as `1-300%20`, `1,5,8` or `0-99:10`."""
     found = re.fullmatch(r"\[?([-0-9,: ]+)\]?(?:%([0-9]+))?\]?", text.strip())
     if found is None:
         raise ValueError(_ARRAY_ADVICE)
     listed, max_concurrent = found.groups(default="0")
-    parts = words(listed)
+    parts = split_commas(listed)
     indexes: set[int] = set()
     step = 1
     for part in parts:
-        numbers = _index_range(part)
+        numbers = _parse_index_range(part)
         if len(indexes) + len(numbers[: INDEXES_MAX + 1]) > INDEXES_MAX:
             raise ValueError(f"an array has at most {INDEXES_MAX:,} tasks: split it")
         indexes.update(numbers)
@@ -159,7 +159,7 @@ def array_indexes(text: str) -> ArrayIndexes:
     return ArrayIndexes(sorted(indexes), step, int(max_concurrent))
 
 
-def _index_range(text: str) -> range:
+def _parse_index_range(text: str) -> range:
     """Parse one item of an --array value: `5`, `1-300` or `0-99:10`."""
     found = re.fullmatch(r" *(?P<first>[0-9]+)(?:-(?P<last>[0-9]{1,9})(?::(?P<step>[0-9]+))?)? *", text)
     if found is None:
@@ -172,30 +172,30 @@ def _index_range(text: str) -> range:
     return range(first, last + 1, step)
 
 
-def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
+def to_ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:
     """Collapse numbers into ascending inclusive ranges."""
-    return joined_ranges((number, number) for number in numbers)
+    return merge_ranges((number, number) for number in numbers)
 
 
-def joined_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def merge_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Sort non-overlapping ranges and merge adjacent ones."""
-    joined: list[tuple[int, int]] = []
+    merged: list[tuple[int, int]] = []
     previous_last = None
     for first, last in sorted(ranges):
         start = first
         if previous_last == first - 1:
-            start, _ = joined.pop()
-        joined.append((start, last))
+            start, _ = merged.pop()
+        merged.append((start, last))
         previous_last = last
-    return joined
+    return merged
 
 
-def ranges_text(ranges: Iterable[tuple[int, int]]) -> str:
+def format_ranges(ranges: Iterable[tuple[int, int]]) -> str:
     """Format ranges, such as `1-3,7`."""
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
-def duration_text(seconds: float, *, is_short: bool = False) -> str:
+def format_duration(seconds: float, *, is_short: bool = False) -> str:
     """Format a duration, such as `1-02:03:04` or `00:03:04`. If `is_short`, omit leading zeros: `3:04`."""
     minutes, second = divmod(max(0, int(seconds)), 60)
     hours, minute = divmod(minutes, 60)
@@ -207,19 +207,19 @@ def duration_text(seconds: float, *, is_short: bool = False) -> str:
     return f"{hour}:{minute:02}:{second:02}" if hour else f"{minute}:{second:02}"
 
 
-def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
+def format_time(seconds: float | None, missing: str = "Unknown") -> str:
     """Format a Unix time as local time, according to SLURM_TIME_FORMAT."""
     if not seconds:
         return missing
-    form = os.environ.get("SLURM_TIME_FORMAT", "")
-    if form == "relative":
-        form = _relative_form(seconds, time.time())
-    elif "%" not in form:
-        form = "%Y-%m-%dT%H:%M:%S"
-    return time.strftime(form, time.localtime(seconds))
+    time_format = os.environ.get("SLURM_TIME_FORMAT", "")
+    if time_format == "relative":
+        time_format = _relative_format(seconds, time.time())
+    elif "%" not in time_format:
+        time_format = "%Y-%m-%dT%H:%M:%S"
+    return time.strftime(time_format, time.localtime(seconds))
 
 
-def _relative_form(instant: float, now_utc: float) -> str:
+def _relative_format(instant: float, now_utc: float) -> str:
     """Return the strftime format for SLURM_TIME_FORMAT=relative: the nearer the day, the less of the date is shown."""
     from datetime import date
 
@@ -233,7 +233,7 @@ def _relative_form(instant: float, now_utc: float) -> str:
     return {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days_ahead, "%a %H:%M")
 
 
-def size_text(size: float) -> str:
+def format_size(size: float) -> str:
     """Format a byte count, such as `4G` or `500M`."""
     mebibytes = int(size) >> 20
     if mebibytes and mebibytes % 1024 == 0:

@@ -20,7 +20,7 @@ from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
 
-COUNT = "leader seconds"  # It has no owner.
+LEADER_TIME_WATERMARK = "leader seconds"  # It has no owner.
 TERMS_MAX = 1000  # Only this many newest terms get stamps. Earlier terms count as old once the first of these does.
 
 
@@ -51,43 +51,41 @@ class Ages:
     @property
     def leader_time_s(self) -> float:
         """The seconds that leaders have run, as last written."""
-        return self._metadata.watermark("", COUNT)
+        return self._metadata.watermark("", LEADER_TIME_WATERMARK)
 
     @property
     def stamps(self) -> Stamps:
-        row = self._metadata.get("mark", "", COUNT)
+        row = self._metadata.get("mark", "", LEADER_TIME_WATERMARK)
         return _decode_stamps(row.value) if row is not None else Stamps()
 
-    def older_than(self, age_s: float) -> dict[Term, int]:
+    def lsns_older_than(self, age_s: float) -> dict[Term, int]:
         """Return, for each stamped term, the lsn of the last commit that is at least `age_s` old."""
-        until_count_s = self.leader_time_s - age_s
-        return {
-            stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_count_s
-        }
+        cutoff_s = self.leader_time_s - age_s
+        return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= cutoff_s}
 
-    def old_commits(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
+    def commits_older_than(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
         """Return, for each term, the last commit that is at least `age_s` old.
 
         Only the newest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
         """
-        lsns = self.older_than(age_s)
-        old = [CommitId(term, lsn) for term, lsn in lsns.items()]
+        lsns = self.lsns_older_than(age_s)
+        commit_ids = [CommitId(term, lsn) for term, lsn in lsns.items()]
         last_commits = durable.commit_ids()
         if len(last_commits) > TERMS_MAX and last_commits[-TERMS_MAX].term in lsns:
-            old += last_commits[:-TERMS_MAX]
-        return tuple(old)
+            commit_ids += last_commits[:-TERMS_MAX]
+        return tuple(commit_ids)
 
     def out_of_sync_s(self, scheduler: NodeRow) -> float:
         """Return a lower bound on how long this scheduler has been out of sync, in leader time.
 
         The result is 0 if the scheduler has been seen again since it was stamped.
         """
-        seen_utc, since_count_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
-        return self.leader_time_s - since_count_s if seen_utc == scheduler.seen_utc else 0.0
+        seen_utc, since_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
+        return self.leader_time_s - since_s if seen_utc == scheduler.seen_utc else 0.0
 
 
-def stored_old_commits(loaded: Loaded, age_s: float) -> VersionVector:
+def stored_commits_older_than(loaded: Loaded, age_s: float) -> VersionVector:
     """Return the commits in a loaded database that are at least `age_s` old in leader time."""
     metadata = MetadataTable(Outbox())
     metadata.load(loaded.metadata)
-    return VersionVector(Ages(metadata).old_commits(age_s, VersionVector(loaded.version_vector)))
+    return VersionVector(Ages(metadata).commits_older_than(age_s, VersionVector(loaded.version_vector)))

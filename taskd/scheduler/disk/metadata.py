@@ -21,7 +21,7 @@ from taskd.errors import DiskFull
 from taskd.protocol.messages import CommitId, MetadataKey, MetadataKind, MetadataRow, NodeRow, decode_node
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
-from taskd.scheduler.shares import share
+from taskd.scheduler.quotas import owner_quota
 
 TOTAL_BYTES_MAX = 8 << 20
 ROW_BYTES = 256  # The size charged for a row in addition to its owner, name and value.
@@ -52,7 +52,7 @@ class MetadataTable:
         """Return the row with this key, even if it is a watermark without a value."""
         return self._rows.get(key)
 
-    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
+    def rows_of_kind(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         """Iterate over the rows of one kind that have a value."""
         return (row for row in self._rows.values() if row.kind == kind and row.value)
 
@@ -79,7 +79,7 @@ class MetadataTable:
         before = self._rows.get((kind, owner, name))
         if value:
             row = self._new_row((kind, owner, name), value, number=0.0, now_utc=now_utc)
-            self._check_share(row, before, may_use_reserve=may_use_reserve)
+            self._check_quota(row, before, may_use_reserve=may_use_reserve)
             self._write(row)
         elif before is not None:
             self._write(before.removal())
@@ -100,15 +100,16 @@ class MetadataTable:
         before = self._rows.get(key)
         return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
 
-    def _check_share(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
+    def _check_quota(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
         """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
-        more = _counted_bytes(row) - _counted_bytes(before)
-        own = self._bytes[row.owner]
-        most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
-        if more > 0 and own + more > most:
-            what = f"the schedules of {row.owner}" if row.kind == "schedule" else "queue settings"
+        added_bytes = _charged_bytes(row) - _charged_bytes(before)
+        owner_bytes = self._bytes[row.owner]
+        quota_bytes = owner_quota(TOTAL_BYTES_MAX, self._bytes.total() - owner_bytes, may_use_reserve=may_use_reserve)
+        if added_bytes > 0 and owner_bytes + added_bytes > quota_bytes:
+            subject = f"the schedules of {row.owner}" if row.kind == "schedule" else "queue settings"
             raise DiskFull(
-                f"{what} are currently limited to {most >> 10:,} KiB, and take {own >> 10:,} KiB: remove some",
+                f"{subject} are currently limited to {quota_bytes >> 10:,} KiB, and take {owner_bytes >> 10:,} KiB: "
+                "remove some",
                 details={"owner": row.owner},
             )
 
@@ -117,7 +118,9 @@ class MetadataTable:
 
         Only watermarks of schedules have an owner.
         """
-        used = {(row.owner, watermark_name(kind, row)) for row in self.of("schedule") for kind in ("dealt", "ran")}
+        used = {
+            (row.owner, watermark_name(kind, row)) for row in self.rows_of_kind("schedule") for kind in ("dealt", "ran")
+        }
         for row in [row for row in self._rows.values() if row.kind == "mark" and row.owner]:
             if (row.owner, row.name) not in used:
                 self._write(row.removal())
@@ -143,21 +146,21 @@ class MetadataTable:
         The caller adds `theirs` to our version vector in the same commit. Returns the queue and schedule rows that a
         concurrent change overwrote or removed.
         """
-        we_know = self._outbox.covers
-        joined = {}
+        we_cover = self._outbox.covers
+        merged = {}
         overwritten = []
         for key in self._rows | dict(rows):
-            mine = self._rows.get(key)
-            other = rows.get(key)
-            winner = _join(mine, other, we_know, theirs.covers)
+            local = self._rows.get(key)
+            remote = rows.get(key)
+            winner = _merge_row(local, remote, we_cover, theirs.covers)
             if winner is not None:
-                joined[key] = winner
-            for row, other_side_knows in ((mine, theirs.covers), (other, we_know)):
+                merged[key] = winner
+            for row, other_side_covers in ((local, theirs.covers), (remote, we_cover)):
                 if row is None or row == winner:
                     continue
-                if row.kind in _SETTINGS and not other_side_knows(row.commit_id):
+                if row.kind in _USER_KINDS and not other_side_covers(row.commit_id):
                     overwritten.append(row)
-        self.replace_all(joined)
+        self.replace_all(merged)
         self._remove_unused_watermarks()
         return overwritten
 
@@ -177,11 +180,11 @@ class MetadataTable:
     def _apply_in_memory(self, row: MetadataRow) -> None:
         """Apply a row or a removal to the table, and to the sizes and indexes that are derived from it."""
         before = self._rows.get(row.key)
-        self._bytes[row.owner] += _counted_bytes(row) - _counted_bytes(before)
+        self._bytes[row.owner] += _charged_bytes(row) - _charged_bytes(before)
         if not self._bytes[row.owner]:
             del self._bytes[row.owner]
         row.apply_to(self._rows)
-        if row.kind in _SETTINGS:
+        if row.kind in _USER_KINDS:
             self.version += 1
         elif row.kind == "node":
             self._index_node(row)
@@ -198,23 +201,25 @@ class MetadataTable:
             self.schedulers[node_id] = VersionVector(node.version_vector)
 
 
-_SETTINGS = ("queue", "schedule")  # the kinds that users write
+_USER_KINDS = ("queue", "schedule")  # the kinds that users write
 _Covers = Callable[[CommitId], bool]
 
 
-def _join(mine: MetadataRow | None, other: MetadataRow | None, ours: _Covers, theirs: _Covers) -> MetadataRow | None:
+def _merge_row(
+    local: MetadataRow | None, remote: MetadataRow | None, ours: _Covers, theirs: _Covers
+) -> MetadataRow | None:
     """Return the winner of two schedulers' rows with the same key. A removal wins over any change to the same row.
 
     `ours` and `theirs` test whether each side has a commit. A side that has the commit that created a row, but not the
     row, has removed it.
     """
-    if mine is None:
-        return None if other is None or ours(other.created) else other
-    if other is None:
-        return None if theirs(mine.created) else mine
-    if mine.kind != "mark" and ours(other.created) != theirs(mine.created):
-        return mine if ours(other.created) else other  # One side replaced the other's row with a new row.
-    return other if _wins(other, mine) else mine
+    if local is None:
+        return None if remote is None or ours(remote.created) else remote
+    if remote is None:
+        return None if theirs(local.created) else local
+    if local.kind != "mark" and ours(remote.created) != theirs(local.created):
+        return local if ours(remote.created) else remote  # One side replaced the other's row with a new row.
+    return remote if _wins(remote, local) else local
 
 
 def _wins(row: MetadataRow, other: MetadataRow) -> bool:
@@ -222,9 +227,9 @@ def _wins(row: MetadataRow, other: MetadataRow) -> bool:
     return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.
 
 
-def _counted_bytes(row: MetadataRow | None) -> int:
+def _charged_bytes(row: MetadataRow | None) -> int:
     """Return the size charged to a row's owner. Watermarks cannot be rejected, so their schedule pays in advance."""
-    if row is None or row.is_removal or row.kind not in _SETTINGS:
+    if row is None or row.is_removal or row.kind not in _USER_KINDS:
         return 0
     size = ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
     return size + SCHEDULE_BYTES if row.kind == "schedule" else size

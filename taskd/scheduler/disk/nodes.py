@@ -14,7 +14,7 @@ from taskd.scheduler.disk.metadata import MetadataTable
 from taskd.scheduler.disk.outbox import Outbox
 from taskd.scheduler.disk.version_vector import VersionVector
 
-AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
+OUT_OF_SYNC_S_MAX = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
 # The name of a forgotten node is kept for this long, and for this many nodes.
 FORGOTTEN_S = HISTORY_S
 FORGOTTEN_MAX = 1000
@@ -50,8 +50,8 @@ class KnownNodes(Mapping[int, NodeRow]):
         A row without roles marks a forgotten node. Such rows are removed when they are too old or too many.
         """
         for node_id in node_ids:
-            old = self._rows.get(node_id)
-            self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_utc))
+            existing = self._rows.get(node_id)
+            self.write(NodeRow(node_id, existing.name if existing is not None else str(node_id), (), None, now_utc))
         newest_first = sorted((row for row in self._rows.values() if not row.roles), key=lambda row: -row.seen_utc)
         for index, row in enumerate(newest_first):
             if index >= FORGOTTEN_MAX or row.seen_utc < now_utc - FORGOTTEN_S:
@@ -63,20 +63,20 @@ class KnownNodes(Mapping[int, NodeRow]):
         A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its version vector, and
         its `seen_utc`, which is the time when it was last in sync.
         """
-        old = self._rows.get(row.node_id)
-        if old is not None and old.roles:
+        existing = self._rows.get(row.node_id)
+        if existing is not None and existing.roles:
             if not is_connected:
-                row = replace(row, roles=old.roles)
-            if "scheduler" in row.roles and "scheduler" in old.roles:
-                row = replace(row, seen_utc=old.seen_utc, version_vector=old.version_vector)
+                row = replace(row, roles=existing.roles)
+            if "scheduler" in row.roles and "scheduler" in existing.roles:
+                row = replace(row, seen_utc=existing.seen_utc, version_vector=existing.version_vector)
         self.write(row)
 
     def write_scheduler(self, node: NodeInfo, seen_utc: float, commit_ids: Iterable[CommitId] = ()) -> None:
         """Store a scheduler's row. It was last in sync at `seen_utc`; `commit_ids` are added to its known commits."""
-        old = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_utc)
-        version_vector = VersionVector((*old.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
+        existing = self._rows.get(node.node_id) or NodeRow(node.node_id, node.name, node.roles, None, seen_utc)
+        version_vector = VersionVector((*existing.version_vector, *commit_ids)).commit_ids()[-TERMS_MAX:]
         self.write(
-            NodeRow(node.node_id, node.name, node.roles, old.drain_reason, seen_utc, version_vector=version_vector)
+            NodeRow(node.node_id, node.name, node.roles, existing.drain_reason, seen_utc, version_vector=version_vector)
         )
 
     def workers(self) -> Iterator[NodeRow]:
@@ -90,15 +90,15 @@ class KnownNodes(Mapping[int, NodeRow]):
         """Yield the node IDs of the schedulers that are not known to have this commit."""
         return (node_id for node_id, theirs in self._metadata.schedulers.items() if not theirs.covers(commit_id))
 
-    def away(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
+    def absent_schedulers(self, now_utc: float, present: Container[int]) -> list[NodeRow]:
         """Return recent schedulers not in `present`, which may have commits we are missing. Empty if the store is
         shared.
         """
-        return [] if self._outbox.is_shared else self.recently_seen(now_utc, but=present)
+        return [] if self._outbox.is_shared else self.recently_seen(now_utc, exclude=present)
 
-    def recently_seen(self, now_utc: float, but: Container[int]) -> list[NodeRow]:
+    def recently_seen(self, now_utc: float, exclude: Container[int]) -> list[NodeRow]:
         """Return the schedulers that were in sync within the last OUT_OF_SYNC_S_MAX, except those in `exclude`."""
-        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in but]
+        rows = [self._rows[node_id] for node_id in self._metadata.schedulers if node_id not in exclude]
         return [row for row in rows if self._is_recent(row, now_utc)]
 
     def _is_recent(self, row: NodeRow, now_utc: float) -> bool:
@@ -106,5 +106,5 @@ class KnownNodes(Mapping[int, NodeRow]):
 
         The wall clock may be wrong, so being recent by either the wall clock or leader time (ages.py) is enough.
         """
-        is_recent_by_clock = row.seen_utc > now_utc - AWAY_MAX_S
-        return is_recent_by_clock or self._ages.out_of_sync_s(row) < AWAY_MAX_S
+        is_recent_by_clock = row.seen_utc > now_utc - OUT_OF_SYNC_S_MAX
+        return is_recent_by_clock or self._ages.out_of_sync_s(row) < OUT_OF_SYNC_S_MAX

@@ -19,18 +19,20 @@ from taskd.core.effects import Announce, Change, Commit, Effect, Purge, Reply, S
 from taskd.core.tasks.spec import NO_ATTEMPT, deciding_attempt
 from taskd.core.tasks.task import Task
 from taskd.errors import Unavailable
-from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataKey, MetadataRow, TaskRow, Term
+from taskd.protocol.messages import SENT_IMMEDIATELY, CommitId, Message, MetadataKey, MetadataRow, TaskRow, Term
 from taskd.scheduler.disk.recent_changes import RecentChanges
 from taskd.scheduler.disk.version_vector import VersionVector
 
 NO_TERM = Term(0, 0, 0)
-NO_COPY = "no standby is in sync, but min_replicas requires one: submit again when `taskd cluster status` shows one"
+NO_REPLICA_MESSAGE = (
+    "no standby is in sync, but min_replicas requires one: submit again when `taskd cluster status` shows one"
+)
 
 
 class Continue(Effect, frozen=True):
     """Call `callback` with the current time. The Node handles this effect itself, so the shell never sees it."""
 
-    go_on: Callable[[float], None]
+    callback: Callable[[float], None]
 
 
 class Outbox:
@@ -41,7 +43,7 @@ class Outbox:
 
     def __init__(self, *, is_shared: bool = False) -> None:
         self.is_shared = is_shared  # Other schedulers write to the same database while we do not lead.
-        self.is_store_copied = False  # The shared database writes to two disks.
+        self.is_store_replicated = False  # The shared database writes to two disks.
         self.term = NO_TERM  # the term under which our own rows are written
         self.lsn = 0  # the number of the open commit, from 1; 0 while we do not lead
         self.version_vector = VersionVector()
@@ -51,15 +53,15 @@ class Outbox:
         # Unreplicated rows are those on disk, or being written, that `version_vector` does not cover.
         self.has_unreplicated = False
         self._has_old_unreplicated = False  # unreplicated rows from before this process, not in `recent_changes`
-        self.needs_copy = False  # a standby is (or just was) in sync: effects wait for its acknowledgment
+        self.needs_replication = False  # a standby is (or just was) in sync: effects wait for its acknowledgment
         self.is_disk_low = False  # there is not enough free space for new tasks
-        self.refuses_local = False  # a reply that would promise local durability becomes an error
+        self.requires_replica = False  # a reply that would promise local durability becomes an error
         self._seq = 0
-        self._copied_lsn = 0  # the last commit of our term that a standby has acknowledged
+        self._replicated_lsn = 0  # the last commit of our term that a standby has acknowledged
         self._open_batch = _Batch()
         self._in_flight: _Batch | None = None
         # Batches that are durable on this node, and that no standby has acknowledged yet.
-        self._awaiting_copy: deque[_Batch] = deque()
+        self._awaiting_replication: deque[_Batch] = deque()
         self._is_broken = False  # a commit failed: this process makes no more decisions
         self._immediate_effects: list[Effect] = []
 
@@ -78,8 +80,8 @@ class Outbox:
         """Write under a new term from now on, and make it durable with the next commit."""
         self.term = term
         self.lsn = 1
-        self._copied_lsn = 0
-        self.needs_copy = False
+        self._replicated_lsn = 0
+        self.needs_replication = False
         self._open_batch.greatest_term = term
 
     def write_greatest_term(self, term: Term) -> None:
@@ -96,7 +98,7 @@ class Outbox:
             if batch.lsn or batch is self._open_batch:
                 dropped += batch.effects
                 batch.effects = []
-        self._awaiting_copy.clear()
+        self._awaiting_replication.clear()
         before = self._open_batch
         self._open_batch = _Batch()
         self._open_batch.greatest_term = before.greatest_term
@@ -105,7 +107,7 @@ class Outbox:
             self.has_unreplicated = self._open_batch.has_unreplicated = True
         self.term = NO_TERM
         self.lsn = 0
-        self.needs_copy = False
+        self.needs_replication = False
         if self.is_shared:
             self.recent_changes.forget_all()
         return dropped
@@ -156,7 +158,7 @@ class Outbox:
         """Write rows from another scheduler. The store skips a row unless it is newer than the stored row."""
         self._open_batch.received_rows += rows
 
-    def follow_purge(self, purge: Purge) -> None:
+    def apply_remote_purge(self, purge: Purge) -> None:
         """Remove the tasks that another scheduler purged."""
         self._open_batch.purges.append(purge)
 
@@ -167,7 +169,7 @@ class Outbox:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
                 version_vector[commit_id.term] = commit_id.lsn
 
-    def expect_unreplicated(self, *, has_unreplicated: bool) -> None:
+    def set_has_unreplicated(self, *, has_unreplicated: bool) -> None:
         """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
 
         Such rows exist when only some of another scheduler's rows have arrived.
@@ -175,7 +177,7 @@ class Outbox:
         if has_unreplicated != self.has_unreplicated:
             self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
 
-    def remember_purge(self, commit_id: CommitId) -> None:
+    def record_purge(self, commit_id: CommitId) -> None:
         """Record the last purge that we have applied."""
         self._open_batch.last_purge = commit_id
 
@@ -183,18 +185,18 @@ class Outbox:
 
     def send(self, node_id: int, message: Message) -> None:
         """Send a message: immediately if it is in SENT_IMMEDIATELY, else once everything written so far is durable."""
-        do = self.at_once if type(message) in AT_ONCE else self.after_durable
-        do(Send(node_id, message))
+        emit = self.emit_now if type(message) in SENT_IMMEDIATELY else self.after_durable
+        emit(Send(node_id, message))
 
     def after_durable(self, effect: Effect) -> None:
         """Release `effect` when everything written so far is durable."""
         self._open_batch.effects.append(effect)
 
-    def at_once(self, *effects: Effect) -> None:
+    def emit_now(self, *effects: Effect) -> None:
         """Release these effects without waiting. They must not depend on anything that is not yet durable."""
         self._immediate_effects += effects
 
-    def take_at_once(self) -> list[Effect]:
+    def take_immediate(self) -> list[Effect]:
         """Return the effects that do not wait. They must be executed before the effects from `release`."""
         effects = self._immediate_effects
         self._immediate_effects = []
@@ -235,7 +237,7 @@ class Outbox:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits to become durable, on this node or on a standby."""
-        return self.is_durable and not self._awaiting_copy
+        return self.is_durable and not self._awaiting_replication
 
     @property
     def is_durable(self) -> bool:
@@ -245,7 +247,7 @@ class Outbox:
     @property
     def lag(self) -> int:
         """The number of commits that are durable on this node, but not yet on a standby."""
-        return len(self._awaiting_copy)
+        return len(self._awaiting_replication)
 
     # -- Commits -------------------------------------------------------------------------------------------------------
 
@@ -259,13 +261,13 @@ class Outbox:
         self._open_batch.effects = []
         if not effects:
             return []
-        if self._awaiting_copy:
-            self._awaiting_copy[-1].effects += effects  # Keep the order: earlier effects are still waiting.
+        if self._awaiting_replication:
+            self._awaiting_replication[-1].effects += effects  # Keep the order: earlier effects are still waiting.
             return []
         # These effects depend only on earlier commits, so they have the durability of our last commit.
         last_lsn = self.lsn - 1
-        is_last_commit_copied = 0 < last_lsn <= self._copied_lsn
-        return self._with_durability(effects, is_copied=is_last_commit_copied)
+        is_last_commit_replicated = 0 < last_lsn <= self._replicated_lsn
+        return self._with_durability(effects, is_replicated=is_last_commit_replicated)
 
     def on_committed(self, seq: int) -> list[Effect]:
         """Handle the in-flight commit becoming durable. Return its effects, unless they must also wait for a
@@ -285,49 +287,49 @@ class Outbox:
         batch.received_rows = []
         # The batch has none of our decisions, so it needs no replication. Its effects only have to stay in order.
         if not batch.lsn:
-            if self._awaiting_copy:
-                self._awaiting_copy[-1].effects += batch.effects
+            if self._awaiting_replication:
+                self._awaiting_replication[-1].effects += batch.effects
                 return []
             return batch.effects
-        self._awaiting_copy.append(batch)
+        self._awaiting_replication.append(batch)
         return self._take_released()
 
-    def on_copied(self, lsn: int) -> list[Effect]:
+    def on_replicated(self, lsn: int) -> list[Effect]:
         """Record that a standby acknowledged our term up to `lsn`. Return the effects that waited for those commits."""
-        self._copied_lsn = max(self._copied_lsn, lsn)
+        self._replicated_lsn = max(self._replicated_lsn, lsn)
         return self._take_released()
 
-    def do_without_copies(self) -> list[Effect]:
+    def stop_awaiting_replication(self) -> list[Effect]:
         """Stop waiting for standbys, because none is in sync. Return the effects that were waiting for one."""
-        self.needs_copy = False
+        self.needs_replication = False
         return self._take_released()
 
     def _take_released(self) -> list[Effect]:
         """Remove the durable batches that no longer wait for a standby, oldest first, and return their effects."""
         released: list[Effect] = []
-        waiting = self._awaiting_copy
+        waiting = self._awaiting_replication
         while waiting:
-            is_copied = waiting[0].lsn <= self._copied_lsn
-            if self.needs_copy and not is_copied:
+            is_replicated = waiting[0].lsn <= self._replicated_lsn
+            if self.needs_replication and not is_replicated:
                 break
             batch = waiting.popleft()
-            released += self._with_durability(batch.effects, is_copied=is_copied)
+            released += self._with_durability(batch.effects, is_replicated=is_replicated)
         return released
 
-    def _with_durability(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
+    def _with_durability(self, effects: list[Effect], is_replicated: bool) -> list[Effect]:
         """Return the effects, with the durability filled in for each reply that promises it."""
-        is_copied |= self.is_store_copied
-        durability = "replicated" if is_copied else "local"
-        is_refused = self.refuses_local and not is_copied
-        answered: list[Effect] = []
+        is_replicated |= self.is_store_replicated
+        durability = "replicated" if is_replicated else "local"
+        is_rejected = self.requires_replica and not is_replicated
+        result: list[Effect] = []
         for effect in effects:
-            if type(effect) is not Reply or not effect.promises:
-                answered.append(effect)
-            elif is_refused:
-                answered.append(Reply(effect.call, Unavailable(NO_COPY), "", promises=True))
+            if type(effect) is not Reply or not effect.promises_durability:
+                result.append(effect)
+            elif is_rejected:
+                result.append(Reply(effect.call, Unavailable(NO_REPLICA_MESSAGE), "", promises_durability=True))
             else:
-                answered.append(Reply(effect.call, effect.answer, durability, promises=True))
-        return answered
+                result.append(Reply(effect.call, effect.value, durability, promises_durability=True))
+        return result
 
     def on_commit_failed(self) -> list[Effect]:
         """Drop all waiting effects and never release any again, because a commit failed.
@@ -336,7 +338,7 @@ class Outbox:
         """
         self._is_broken = True
         dropped = [effect for batch in self._batches() for effect in batch.effects]
-        self._awaiting_copy.clear()
+        self._awaiting_replication.clear()
         self._open_batch = _Batch()
         self._in_flight = None
         return dropped
@@ -344,8 +346,8 @@ class Outbox:
     def _batches(self) -> list[_Batch]:
         """Return all batches that can have waiting effects, oldest first."""
         if self._in_flight is None:
-            return [*self._awaiting_copy, self._open_batch]
-        return [*self._awaiting_copy, self._in_flight, self._open_batch]
+            return [*self._awaiting_replication, self._open_batch]
+        return [*self._awaiting_replication, self._in_flight, self._open_batch]
 
     def _next_commit(self) -> Commit:
         """Close the open batch, and return it as the Commit effect that is now in flight.
@@ -397,7 +399,7 @@ class Outbox:
             term=batch.greatest_term,
             inserted=inserted,
             updated=updated,
-            taken=batch.received_rows,
+            replicated=batch.received_rows,
             purged=batch.purged,
             purges=batch.purges,
             version_vector=batch.commit_ids(),

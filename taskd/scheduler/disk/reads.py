@@ -11,9 +11,9 @@ from taskd.core.events import ReadDone
 from taskd.scheduler.disk.outbox import Outbox
 
 ReadEffect = Callable[[int], Read]  # Builds the Read effect, given a call number.
-Then = Callable[[Any, float], None]  # Receives a read's result and the current time.
+ReadCallback = Callable[[Any, float], None]  # Receives a read's result and the current time.
 
-AT_ONCE_MAX = 64  # The shell runs only a few reads at a time, so it does not need to queue more.
+CONCURRENT_READS_MAX = 64  # The shell runs only a few reads at a time, so it does not need to queue more.
 
 
 class Reads:
@@ -24,26 +24,26 @@ class Reads:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._in_progress: dict[int, tuple[Then, int]] = {}
-        self._waiting: deque[tuple[ReadEffect, Then]] = deque()
+        self._in_progress: dict[int, tuple[ReadCallback, int]] = {}
+        self._waiting: deque[tuple[ReadEffect, ReadCallback]] = deque()
         self._last_call = 0
 
-    def request(self, make: ReadEffect, then: Then) -> None:
+    def request(self, make_effect: ReadEffect, callback: ReadCallback) -> None:
         """Request a read and call `callback` with the result, which includes everything that is durable now."""
-        self._waiting.append((make, then))
+        self._waiting.append((make_effect, callback))
         self._start_waiting()
 
-    def on_answer(self, event: ReadDone, now: float) -> None:
+    def on_read_done(self, event: ReadDone, now: float) -> None:
         """Pass a read's result to its callback, and start the next waiting read."""
-        then, read = self._in_progress.pop(event.call)
+        callback, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)
         self._start_waiting()
-        then(event, now)
+        callback(event, now)
 
     def _start_waiting(self) -> None:
         """Start waiting reads, up to the limit. Changes are tracked during each read, to detect stale results."""
-        while self._waiting and len(self._in_progress) < AT_ONCE_MAX:
-            make, then = self._waiting.popleft()
+        while self._waiting and len(self._in_progress) < CONCURRENT_READS_MAX:
+            make_effect, callback = self._waiting.popleft()
             self._last_call += 1
-            self._in_progress[self._last_call] = then, self._outbox.recent_changes.begin_read()
-            self._outbox.at_once(make(self._last_call))
+            self._in_progress[self._last_call] = callback, self._outbox.recent_changes.begin_read()
+            self._outbox.emit_now(make_effect(self._last_call))

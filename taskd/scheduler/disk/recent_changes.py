@@ -96,17 +96,17 @@ class RecentChanges:
 
         Returns None if some of these changes may have been forgotten.
         """
-        lacking: set[Term] = set()
+        missing_terms: set[Term] = set()
         for commit_id in ours.commit_ids():
             known = theirs.lsn_of(commit_id.term)
             if known < commit_id.lsn:
                 if known < self._floor.lsn_of(commit_id.term):
                     return None
-                lacking.add(commit_id.term)
-        if not lacking:
+                missing_terms.add(commit_id.term)
+        if not missing_terms:
             return []
         task_ids = []
         for task_id, change in self._last_changes.items():
-            if change.commit_id.term in lacking and not theirs.covers(change.commit_id):
+            if change.commit_id.term in missing_terms and not theirs.covers(change.commit_id):
                 task_ids.append(task_id)
         return task_ids

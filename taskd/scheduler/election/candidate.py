@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from taskd.core.effects import ReadAll, ReadBacklog, ReadLacking, ReadRows
+from taskd.core.effects import ReadAll, ReadBacklog, ReadMissingRows, ReadRows
 from taskd.core.events import BacklogRead, Reloaded, RowsRead
 from taskd.core.tasks.backlog import Backlog
 from taskd.protocol import messages as msg
@@ -21,20 +21,20 @@ from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.leader import Leader
 from taskd.scheduler.replication.merger import Merger
 
-LOADED_AT_ONCE = 500  # Groups of tasks with the same scheduling class and priority. Each group takes about 20 µs.
+GROUPS_PER_TICK = 500  # Groups of tasks with the same scheduling class and priority. Each group takes about 20 µs.
 
 
 class Candidate:
     """One attempt to become leader. On success, `on_won` is called with the new Leader."""
 
-    def __init__(self, context: LeaderContext, won: Callable[[Leader, float], None]) -> None:
+    def __init__(self, context: LeaderContext, on_won: Callable[[Leader, float], None]) -> None:
         self.term = context.term
         self.is_loading = False
         self._context = context
         self._outbox = context.outbox
         self._leader = Leader(context)
         self.merger = Merger(context, self._leader.worker_expiry.on_row_merged)
-        self._on_won = won
+        self._on_won = on_won
         self._had_unreplicated = False
         # Schedulers that have not yet sent all their pages. Our own ID is included until our term is durable.
         self._awaited_schedulers = {self.term.node_id: None}
@@ -59,7 +59,7 @@ class Candidate:
 
     def on_peer_down(self, node_id: int, now: float) -> None:
         """Continue without a scheduler that has disconnected."""
-        self.merger.forget(node_id)
+        self.merger.drop_sender(node_id)
         self._stop_waiting_for(node_id, now)
 
     def close(self) -> None:
@@ -74,8 +74,8 @@ class Candidate:
             if self._outbox.is_shared:
                 self._context.read(ReadAll, self._on_reloaded)
                 return
-            if not self._had_unreplicated and not self.merger.leaves_unreplicated:
-                self._outbox.expect_unreplicated(has_unreplicated=False)  # Every scheduler's pages arrived completely.
+            if not self._had_unreplicated and not self.merger.has_unreplicated_rows:
+                self._outbox.set_has_unreplicated(has_unreplicated=False)  # Every scheduler's pages arrived completely.
             self._context.after_commit(lambda now: self._rewrite_unreplicated(after=b""))
 
     def _on_reloaded(self, event: Reloaded, now: float) -> None:
@@ -94,17 +94,17 @@ class Candidate:
         """
         if self._outbox.has_unreplicated:
             version_vector = self._outbox.version_vector.commit_ids()
-            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._rewrite_page)
+            self._context.read(lambda call: ReadMissingRows(call, version_vector, after), self._rewrite_page)
         else:
             self._read_backlog(after=b"")
 
     def _rewrite_page(self, event: RowsRead, now: float) -> None:
         """Write one page of unreplicated rows as a commit of our own term, and continue when that is durable."""
         outbox = self._outbox
-        outbox.write_received_rows([row.at(outbox.commit_id) for row in event.rows])
+        outbox.write_received_rows([row.with_commit_id(outbox.commit_id) for row in event.rows])
         after = event.after
         if after is None:
-            outbox.expect_unreplicated(has_unreplicated=False)
+            outbox.set_has_unreplicated(has_unreplicated=False)
         self._context.after_commit(lambda now: self._rewrite_unreplicated(after or b""))
 
     def _read_backlog(self, after: bytes) -> None:
@@ -112,7 +112,7 @@ class Candidate:
         self._context.read(lambda call: ReadBacklog(call, after), self._on_backlog_read)
 
     def _on_backlog_read(self, event: BacklogRead, now: float) -> None:
-        self._load_parts(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
+        self._load_parts(event.backlog.split(GROUPS_PER_TICK), event.after, now)
 
     def _load_parts(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
         """Load the parts of one page, one per tick. After the last page, the claim is won."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from taskd.core.epochs import is_absurd
+from taskd.core.epochs import is_implausible_epoch
 from taskd.core.settings import LOST_WAIT_S
 from taskd.protocol.messages import Leading, NodeInfo, Term
 from taskd.scheduler.election.other_versions import OtherVersions
@@ -48,7 +48,7 @@ class Election:
         self.followed_term: Term | None = None  # the term of the leader that we are connected to
         self.granted_term: Term | None = None  # of a candidate whose claim we granted, and that is not leading yet
         self.other_versions = OtherVersions()
-        self.is_dialling = False  # see DiallingChanged
+        self.is_dialing = False  # see DialingChanged
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
         self._joined_at: float | None = None  # until this time we only discover other nodes
@@ -65,7 +65,7 @@ class Election:
     def end_search(self, now: float) -> None:
         """End discovery early, because we are in sync and therefore have the cluster's tasks."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
-        self.is_dialling = False
+        self.is_dialing = False
 
     def next_deadline(self, now: float) -> float | None:
         """Return the next time at which `may_claim` can change without an event, or None."""
@@ -147,7 +147,7 @@ class Election:
             ValueError: The epoch is impossibly high.
         """
         known = self.greatest_term.epoch if self.greatest_term is not None else None
-        if is_absurd(term.epoch, known):
+        if is_implausible_epoch(term.epoch, known):
             raise ValueError(f"epoch {term.epoch} is too far above {known or 0}")
         if self.greatest_term is None or term.rank() > self.greatest_term.rank():
             self.greatest_term = term
@@ -168,7 +168,7 @@ class Election:
 
     def is_ready(self, now: float) -> bool:
         """Whether node discovery has run long enough."""
-        return self._joined_at is not None and now >= self._joined_at and not self.is_dialling
+        return self._joined_at is not None and now >= self._joined_at and not self.is_dialing
 
     def may_claim(self, now: float) -> bool:
         """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower ID would claim."""
@@ -178,11 +178,11 @@ class Election:
             return False
         if not self.is_ready(now) or now < self._wait_until:
             return False
-        if self.other_versions.why_not_claim(now):
+        if self.other_versions.claim_blocked_reason(now):
             return False
-        return all(not self._is_in_the_way(peer, now) for peer in self._peers.values())
+        return all(not self._blocks_claim(peer, now) for peer in self._peers.values())
 
-    def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
+    def _blocks_claim(self, peer: _Peer, now: float) -> bool:
         """Whether this peer prevents our claim: it may know another leader, or it would lead and has a lower ID."""
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
@@ -190,14 +190,14 @@ class Election:
             return True
         return peer.is_scheduler and peer.may_lead and peer.info.node_id < self.node.node_id
 
-    def why_no_leader(self, now: float) -> str:
+    def no_leader_reason(self, now: float) -> str:
         """Explain to a user why no leader is known."""
-        if why := self.other_versions.why_not_claim(now):
-            return why
+        if reason := self.other_versions.claim_blocked_reason(now):
+            return reason
         if self._joined_at is not None and self._joined_at - now > JOIN_S:
-            left_s = self._joined_at - now
-            why = "this scheduler's disk is empty or was restored"
-            return f"{why}: it will lead in {left_s:.0f} s unless it finds a scheduler that has tasks"
+            remaining_s = self._joined_at - now
+            reason = "this scheduler's disk is empty or was restored"
+            return f"{reason}: it will lead in {remaining_s:.0f} s unless it finds a scheduler that has tasks"
         if not self.is_ready(now):
             return "no scheduler leads yet: they are still looking for each other"
         for peer in self._peers.values():
@@ -216,8 +216,8 @@ class Election:
 
         A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
         """
-        is_old = now < self._leader_lost_at + HEARTBEAT_TIMEOUT_S / 2
-        if term is None or (term.node_id != self.node.node_id and not is_old):
+        is_stale_heartbeat = now < self._leader_lost_at + HEARTBEAT_TIMEOUT_S / 2
+        if term is None or (term.node_id != self.node.node_id and not is_stale_heartbeat):
             self._wait_until = max(self._wait_until, now + HEARTBEAT_TIMEOUT_S)
 
     def on_denied(self, now: float) -> None:

@@ -56,19 +56,19 @@ class Leadership:
         self._signer = common.signer
         self._page_sender = common.sender
         self._standby = standby
-        self._unanswered_claim: _ReceivedClaim | None = None  # responded to once all our rows are durable
+        self._pending_claim: _ReceivedClaim | None = None  # responded to once all our rows are durable
         self._last_leader: _LostLeader | None = None
         # What we last broadcast: the term that we follow, and whether we are willing to lead.
         self._announced_term: msg.Term | None = None
         self._announced_may_lead = False
-        self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
+        self._rejected_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
-    def call_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
+    def call_leader(self, action: Callable[[Leader, float], None], now: float) -> None:
         """Call `action` with the leader. It is deferred while the leader is quiesced, and dropped if we do not lead."""
         if self.quiesce:
-            self.quiesce.defer(partial(self.call_leader, do))
+            self.quiesce.defer(partial(self.call_leader, action))
         elif self.leader is not None:
-            do(self.leader, now)
+            action(self.leader, now)
 
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
@@ -95,40 +95,40 @@ class Leadership:
         node_id = event.node_id
         term_before = self.election.followed_term
         node = self._connected.pop(node_id, None)
-        self._refused_peers.pop(node_id, None)
+        self._rejected_peers.pop(node_id, None)
         self.election.on_peer_down(node_id, now, event.is_orderly)
         self._page_sender.stop(node_id)
-        if self._unanswered_claim is not None and self._unanswered_claim.sender == node_id:
-            self._unanswered_claim = None
+        if self._pending_claim is not None and self._pending_claim.sender == node_id:
+            self._pending_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
         if node is not None and not event.is_orderly:
             self._common.flaps.record_disconnect(node_id, now)
         if term_before is not None and self.election.followed_term is None:
             if term_before.node_id == node_id:
                 self._remember_lost_leader(node, now)
-            self._standby.leave()
+            self._standby.unfollow()
         if self.claim is not None:
             self.claim.on_peer_down(node_id, now)
         if self.leader is not None and is_scheduler:
             self.leader.standbys.on_peer_down(node_id, now, is_orderly=event.is_orderly)
         self.call_leader(lambda leader, now: leader.on_peer_down(event, now), now)
 
-    def on_dialling_changed(self, event: ev.DiallingChanged, now: float) -> None:
-        self.election.is_dialling = event.is_dialling
+    def on_dialing_changed(self, event: ev.DialingChanged, now: float) -> None:
+        self.election.is_dialing = event.is_dialing
 
     def _remember_lost_leader(self, node: msg.NodeInfo | None, now: float) -> None:
         """Remember the commits of the leader that we stop following, so that we can store them if we lead next."""
         if node is not None and self._standby.stage is Stage.IN_SYNC:
             self._last_leader = _LostLeader(node, self._common.utc(now), self._standby.leader_commits())
 
-    def on_collided(self, event: ev.Collided, now: float) -> None:
+    def on_node_id_collided(self, event: ev.NodeIdCollided, now: float) -> None:
         """Handle another live node that has our node ID.
 
         Exit if we are the newcomer, meaning that we are still discovering other nodes. Otherwise log an error.
         """
         reason = event.text(self._node.node_id)
         if self._followed_term is None and not self.election.is_ready(now):
-            self._outbox.at_once(Exit(1, reason))
+            self._outbox.emit_now(Exit(1, reason))
         else:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
@@ -138,8 +138,8 @@ class Leadership:
     def leads_or_claims(self) -> bool:
         return self.leader is not None or self.claim is not None
 
-    def on_version_refused(self, event: ev.VersionRefused, now: float) -> None:
-        self.election.other_versions.on_refused(event, now)
+    def on_version_rejected(self, event: ev.VersionRejected, now: float) -> None:
+        self.election.other_versions.on_rejected(event, now)
 
     def _yield_to_newer_version(self, now: float) -> None:
         """Step down if a newer-version scheduler also leads, or is waiting for us while we have no workers."""
@@ -176,20 +176,20 @@ class Leadership:
             self._last_leader = None
             self._standby.follow(self.election.followed_term)
         elif followed is not None and self.election.followed_term is None:
-            self._standby.leave()
+            self._standby.unfollow()
 
     @property
     def _followed_term(self) -> msg.Term | None:
         """The term of the leader that we obey; our own while we lead."""
         return self.leader.term if self.leader is not None else self.election.followed_term
 
-    def _own_status(self, now: float) -> tuple[msg.Term | None, bool]:
+    def _local_status(self, now: float) -> tuple[msg.Term | None, bool]:
         """Return what we report to other nodes: the term that we follow, and whether we are willing to lead."""
         return self._followed_term, self.election.is_ready(now) and not self.is_stopping
 
     def _leading_message(self, now: float) -> msg.Leading:
         """Build the message that reports which leader we follow."""
-        term, may_lead = self._own_status(now)
+        term, may_lead = self._local_status(now)
         signature = self._signer.sign_term(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, signature, self.files_port)
 
@@ -201,11 +201,11 @@ class Leadership:
 
     def _broadcast_change(self, now: float) -> None:
         """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
-        term, may_lead = self._own_status(now)
+        term, may_lead = self._local_status(now)
         if term == self._announced_term and may_lead == self._announced_may_lead:
             return
         if term != self._announced_term:
-            self._outbox.at_once(Follow(term.node_id if term is not None else None, term))
+            self._outbox.emit_now(Follow(term.node_id if term is not None else None, term))
         self._announced_term = term
         self._announced_may_lead = may_lead
         self.broadcast_leading(now)
@@ -214,33 +214,33 @@ class Leadership:
         """Register a worker. Its message carries the greatest term that it has obeyed, which may be new to us."""
         term = message.term
 
-        def learn() -> None:
+        def record_term() -> None:
             """Record the worker's term. Raises ValueError if the term is new to us and no leader has signed it."""
             if term is not None:
                 greatest = self.election.greatest_term
-                is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
-                if is_news and sender != self._node.node_id and not self._signer.verify_term(term, message.proof):
+                is_new_term = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
+                if is_new_term and sender != self._node.node_id and not self._signer.verify_term(term, message.proof):
                     raise ValueError(f"a worker has followed term {term.epoch}, but has no signature for it")
                 self.election.observe_term(term)
 
-        if not self._observe_term(sender, learn, now):
+        if not self._observe_term(sender, record_term, now):
             return
         if self.leader is None or term not in (None, self.leader.term):  # The worker does not know our term yet.
             self._outbox.send(sender, self._leading_message(now))
             return
         self.call_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
-    def _observe_term(self, sender: int, learn: Callable[[], None], now: float) -> bool:
+    def _observe_term(self, sender: int, record_term: Callable[[], None], now: float) -> bool:
         """Call `record_term`, which records a node's term. If it is the greatest so far, persist it and obey it.
 
         Returns False for an invalid term, which is logged once per connection and otherwise ignored.
         """
         before = self.election.greatest_term
         try:
-            learn()
+            record_term()
         except ValueError as error:
-            if sender not in self._refused_peers:
-                self._refused_peers[sender] = None
+            if sender not in self._rejected_peers:
+                self._rejected_peers[sender] = None
                 self._log("error", "term refused", peer=sender, reason=str(error))
             return False
         greatest = self.election.greatest_term
@@ -258,19 +258,19 @@ class Leadership:
         """At the end of a tick, start a claim or handover if one is due, and respond to another scheduler's claim."""
         self._yield_to_newer_version(now)
         if self.leader is not None:
-            successor = self.leader.standbys.hand_over_to(now) if not self.quiesce else None
+            successor = self.leader.standbys.hand_over_target(now) if not self.quiesce else None
             if successor is not None and self.election.may_lead(successor):
                 self._hand_over(successor, now)
         elif self.claim is None and not self.is_stopping and self.election.may_claim(now):
             self._start_claim()
-        if self._unanswered_claim is not None and self._outbox.is_durable:
-            candidate, claim = self._unanswered_claim
-            self._unanswered_claim = None
+        if self._pending_claim is not None and self._outbox.is_durable:
+            candidate, claim = self._pending_claim
+            self._pending_claim = None
             self._page_sender.start(candidate, claim.term, VersionVector(claim.version_vector))
 
     def _start_claim(self) -> None:
         self.election.followed_term = None
-        self._standby.leave()
+        self._standby.unfollow()
         self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._on_won)
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
@@ -280,13 +280,13 @@ class Leadership:
         self.leader = leader
         self._common.stats.leader_changes += 1
         self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
-        self._outbox.at_once(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
+        self._outbox.emit_now(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
         if self._last_leader is not None and self._nodes.is_scheduler(self._last_leader.node.node_id):
             self._nodes.write_scheduler(*self._last_leader)
         self._last_leader = None
-        leader.begin(list(self.election.schedulers()), now, is_behind=self._may_lack_commits(now))
+        leader.start(list(self.election.schedulers()), now, is_behind=self._may_be_missing_commits(now))
 
-    def _may_lack_commits(self, now: float) -> bool:
+    def _may_be_missing_commits(self, now: float) -> bool:
         """Whether an earlier leader may have commits that we are missing. If so, at-most-once tasks must wait."""
         if self._common.is_shared:
             return False  # All schedulers use the same database.
@@ -310,9 +310,9 @@ class Leadership:
         self._common.metadata.roll_back()
         for effect in dropped:
             if isinstance(effect, Reply):
-                self._outbox.at_once(Reply(effect.call, NoLeader()))
+                self._outbox.emit_now(Reply(effect.call, NoLeader()))
             elif isinstance(effect, Log | AnnounceNode):
-                self._outbox.at_once(effect)
+                self._outbox.emit_now(effect)
 
     def _step_down(self, reason: str, now: float) -> None:
         """Stop leading. Changes that are not yet durable were never acknowledged, so clients retry with the next
@@ -328,15 +328,15 @@ class Leadership:
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
         """Obey the term of another scheduler that wants to lead. It is sent its missing rows once they are durable."""
         if message.term.node_id != sender:
-            self._outbox.at_once(Disconnect(sender, "it claimed leadership for another node"))
+            self._outbox.emit_now(Disconnect(sender, "it claimed leadership for another node"))
             return
-        is_possible = self._observe_term(sender, lambda: self.election.observe_term(message.term), now)
-        if not is_possible or self.election.greatest_term != message.term:
+        is_valid = self._observe_term(sender, lambda: self.election.observe_term(message.term), now)
+        if not is_valid or self.election.greatest_term != message.term:
             self._outbox.send(sender, msg.Denied(message.term, self.election.greatest_term, self._followed_term))
             return
         self.election.grant(message.term, now)
-        self._standby.leave()
-        self._unanswered_claim = _ReceivedClaim(sender, message)
+        self._standby.unfollow()
+        self._pending_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
         """Handle the acknowledgment that one of our pages is durable at the receiver."""
@@ -368,14 +368,14 @@ class Leadership:
 
     def on_stalled(self, event: ev.Stalled, now: float) -> None:
         """After this process was paused, check for a newer leader before making any decisions."""
-        leads = self.leader is not None
-        self._log("warning", "this process was paused", seconds=round(event.duration_s, 1), leads=leads)
-        if not leads:
+        is_leader = self.leader is not None
+        self._log("warning", "this process was paused", seconds=round(event.duration_s, 1), leads=is_leader)
+        if not is_leader:
             self._drop_claim()  # The schedulers that we contacted may have restarted and lost our claim.
             self.election.join(now)
-        elif self._nodes.away(self._common.utc(now), (self._node.node_id,)):
+        elif self._nodes.absent_schedulers(self._common.utc(now), (self._node.node_id,)):
             # A leader that is handing over also waits this long, because its successor may lead by now.
-            self.quiesce.begin(self.quiesce.why or QuiesceReason.LOOKING_AROUND, now + JOIN_S)
+            self.quiesce.begin(self.quiesce.reason or QuiesceReason.CHECKING_FOR_LEADER, now + JOIN_S)
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
         """Start nothing new, and hand over to another scheduler."""
@@ -399,12 +399,13 @@ class Leadership:
         """
         if self.leader is not None:
             standbys = self.leader.standbys
-            if self.quiesce.why is QuiesceReason.AWAITING_SUCCESSOR:
+            if self.quiesce.reason is QuiesceReason.AWAITING_SUCCESSOR:
                 if standbys.in_sync:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
-                    self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this tick.
-            if self.quiesce.why is QuiesceReason.FINISHING:
+                    # The quiesce ends in the next round of this tick.
+                    self._outbox.emit_now(Continue(self.quiesce.end))
+            if self.quiesce.reason is QuiesceReason.FINISHING:
                 may_still_write = any(type(effect) is Continue for effect in effects)
                 if not may_still_write:
                     self._notify_successor(self.leader, now)
@@ -437,10 +438,10 @@ class Leadership:
 
         A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
         """
-        was_asked = self.quiesce.why is QuiesceReason.HANDING_OVER
+        was_successor_notified = self.quiesce.reason is QuiesceReason.HANDING_OVER
         if self.quiesce.successor is not None and self.leader is not None:
             self.leader.standbys.postpone_hand_over(self.quiesce.successor, now)
-        if was_asked and self.leader is not None and not self.is_stopping:
+        if was_successor_notified and self.leader is not None and not self.is_stopping:
             self._step_down("the standby chosen as the next leader is not responding", now)
             self.election.next_term()  # Uses up the term that the successor may have taken.
             self._start_claim()
@@ -456,16 +457,16 @@ class Leadership:
             self._on_quiesce_timeout(now)
 
     def _log(self, level: str, event: str, **fields: object) -> None:
-        self._outbox.at_once(Log(level, event, fields))
+        self._outbox.emit_now(Log(level, event, fields))
 
 
 ON_EVENT: dict[type[ev.Event], Callable[[Leadership, Any, float], None]] = {
     ev.PeerUp: Leadership.on_peer_up,
     ev.JournalLoaded: Leadership.on_journal_loaded,
     ev.PeerDown: Leadership.on_peer_down,
-    ev.DiallingChanged: Leadership.on_dialling_changed,
-    ev.Collided: Leadership.on_collided,
-    ev.VersionRefused: Leadership.on_version_refused,
+    ev.DialingChanged: Leadership.on_dialing_changed,
+    ev.NodeIdCollided: Leadership.on_node_id_collided,
+    ev.VersionRejected: Leadership.on_version_rejected,
     ev.Stalled: Leadership.on_stalled,
     ev.StopRequested: Leadership.on_stop_requested,
     ev.Ticked: Leadership.on_ticked,

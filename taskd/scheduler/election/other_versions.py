@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from taskd.core.events import VersionRefused
+from taskd.core.events import VersionRejected
 
 # How long a rejection stays valid. Long enough for a leader to restart with the new version, so that the next leader
 # gets its rows before making any decisions.
-REFUSAL_VALID_S = 5.0
+REJECTION_VALID_S = 5.0
 # How long a leader without workers keeps a newer scheduler waiting. Longer than a worker needs to restart and connect.
 WITHOUT_WORKERS_S = 10.0
 SCHEDULERS_MAX = 64
@@ -39,16 +39,16 @@ class OtherVersions:
         self._schedulers: dict[int, _OtherScheduler] = {}  # ordered by latest response
         self._without_workers_since: float | None = None
 
-    def on_refused(self, event: VersionRefused, now: float) -> None:
+    def on_rejected(self, event: VersionRejected, now: float) -> None:
         """Record whether a scheduler with another version leads or would lead, as reported in its rejection."""
         if not event.is_scheduler:
             return
         earlier = self._schedulers.pop(event.node_id, None)
         # "I lead" holds until it expires: after a handover, the successor's response may arrive a bit later.
         leads_until = earlier.leads_until if earlier is not None else now
-        if event.leads:
-            leads_until = now + REFUSAL_VALID_S
-        may_lead_until = now + REFUSAL_VALID_S if event.may_lead else now
+        if event.is_leader:
+            leads_until = now + REJECTION_VALID_S
+        may_lead_until = now + REJECTION_VALID_S if event.may_lead else now
         self._schedulers[event.node_id] = _OtherScheduler(event.name, event.is_newer, leads_until, may_lead_until)
         if len(self._schedulers) > SCHEDULERS_MAX:
             del self._schedulers[next(iter(self._schedulers))]
@@ -62,7 +62,7 @@ class OtherVersions:
         times = [other.blocks_until for other in self._schedulers.values()]
         return min((time for time in times if time > now), default=None)
 
-    def why_not_claim(self, now: float) -> str:
+    def claim_blocked_reason(self, now: float) -> str:
         """Explain to a user why this scheduler must not claim. Empty if no other-version scheduler blocks it."""
         blocking = [other for other in self._schedulers.values() if now < other.blocks_until]
         for other in blocking:

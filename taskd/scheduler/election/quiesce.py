@@ -18,7 +18,7 @@ SUCCESSOR_WAIT_S = 5.0  # How long a stopping leader waits for a standby that is
 class QuiesceReason(Enum):
     """What a quiesced leader is waiting for."""
 
-    LOOKING_AROUND = "it was stalled, and is checking for a newer leader"
+    CHECKING_FOR_LEADER = "it was stalled, and is checking for a newer leader"
     AWAITING_SUCCESSOR = "it stops once another scheduler is in sync"
     FINISHING = "it hands over once its successor is in sync"
     HANDING_OVER = "another scheduler is about to take over"
@@ -28,27 +28,27 @@ class Quiesce:
     """The leader's current quiesce and its deferred calls. Falsy if the leader is not quiesced."""
 
     def __init__(self) -> None:
-        self.why: QuiesceReason | None = None
+        self.reason: QuiesceReason | None = None
         self.successor: int | None = None  # the node ID of the next leader
         self.until: float | None = None
         self._deferred: list[Callable[[float], None]] = []
 
     def __bool__(self) -> bool:
-        return self.why is not None
+        return self.reason is not None
 
-    def begin(self, why: QuiesceReason, until: float, successor: int | None = None) -> None:
+    def begin(self, reason: QuiesceReason, until: float, successor: int | None = None) -> None:
         """Start a quiesce, or move to the next step of a handover."""
-        self.why = why
+        self.reason = reason
         self.until = until
         self.successor = successor if successor is not None else self.successor
 
-    def defer(self, event: Callable[[float], None]) -> None:
-        self._deferred.append(event)
+    def defer(self, callback: Callable[[float], None]) -> None:
+        self._deferred.append(callback)
 
     def end(self, now: float) -> None:
         """End the quiesce and run the deferred calls."""
         deferred = self._deferred
         self._deferred = []
-        self.why = self.successor = self.until = None
-        for event in deferred:
-            event(now)
+        self.reason = self.successor = self.until = None
+        for callback in deferred:
+            callback(now)

@@ -30,13 +30,13 @@ class Adoption:
 
     def orphans(self, task: Task) -> list[Attempt]:
         """Return the task's attempts that are presumed lost but could continue on a connected worker."""
-        found = []
+        orphans = []
         for attempt in task.record.attempts:
             worker = self._registry.get(attempt.worker)
             # The key includes the signature, so a worker cannot claim an attempt that it was not assigned.
             if attempt.is_presumed_lost and worker is not None and attempt.key(task.id) in worker.commands:
-                found.append(attempt)
-        return found
+                orphans.append(attempt)
+        return orphans
 
     def decide(self, task: Task, now: float) -> None:
         """Adopt the best orphan of a task if it should survive, and stop the attempts that lose. Idempotent.
@@ -47,17 +47,17 @@ class Adoption:
         orphans = self.orphans(task)
         if not orphans:
             return
-        if self._lifecycle.tasks.get(task.id) is task and not task.record.cancel_wanted:
+        if self._lifecycle.tasks.get(task.id) is task and not task.record.cancel_requested:
             if self._is_outcome_pending(task):
                 self.postponed[task.id] = task
                 return
             best = max(orphans, key=lambda orphan: self._work_s(task, orphan, now))
-            refusal = self._refusal(task, best, now)
-            if not refusal:
+            rejection_reason = self._rejection_reason(task, best, now)
+            if not rejection_reason:
                 self._adopt(task, best, now)
                 orphans.remove(best)
             elif task.key is None:  # Otherwise the open attempt shows why.
-                best.reason = f"its worker was unreachable, and {refusal}"
+                best.reason = f"its worker was unreachable, and {rejection_reason}"
                 self._context.outbox.amend(task)
         for orphan in orphans:
             self._stop(task, orphan)
@@ -78,14 +78,16 @@ class Adoption:
         has_exited = current.started_utc > 0 and worker.commands.get(current.key(task.id)) is None
         return has_exited or not worker.is_connected
 
-    def _refusal(self, task: Task, orphan: Attempt, now: float) -> str:
+    def _rejection_reason(self, task: Task, orphan: Attempt, now: float) -> str:
         """Return why this orphan must not be adopted, or an empty string if it should be."""
         rival_s = self._rival_work_s(task, orphan, now)
         if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
             return "another attempt has done more work"
         # A limit may protect a license or a database. An open attempt passes its place under the limit to the orphan.
         scheduling_class = self._lifecycle.queue.class_of(task.spec)
-        if task.key is None and self._registry.policy.has_lost_its_place(scheduling_class, orphan.dispatched_utc):
+        if task.key is None and self._registry.policy.would_exceed_limit_if_reopened(
+            scheduling_class, orphan.dispatched_utc
+        ):
             return "other tasks filled its limit or queue meanwhile"
         return ""
 
@@ -97,7 +99,7 @@ class Adoption:
         if current is not None and (work_s := self._work_s(task, current, now)) > -inf:
             return work_s
         attempts = task.record.attempts
-        if any(successor.copies for successor in attempts[attempts.index(orphan) + 1 :]):
+        if any(successor.snapshots for successor in attempts[attempts.index(orphan) + 1 :]):
             return snapshot_work_s(task.id, task.spec, task.record)
         return None if current is None else -inf
 
@@ -127,7 +129,7 @@ class Adoption:
     def _stop(self, task: Task, attempt: Attempt) -> None:
         key = attempt.key(task.id)
         self._worker_of(attempt).on_cancel_sent(key)
-        self._context.outbox.send(attempt.worker, Cancel(self._context.term, (key,), is_given_up=True))
+        self._context.outbox.send(attempt.worker, Cancel(self._context.term, (key,), is_abandoned=True))
 
     def _worker_of(self, attempt: Attempt) -> KnownWorker:
         return self._registry.get_or_add(attempt.worker)

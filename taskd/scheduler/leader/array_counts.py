@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, Entries, array_prefix_of, number_of
+from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, ArrayTaskBuilder, array_index_of, array_task_id_prefix
 from taskd.core.tasks.spec import DEFERRED, SUCCEEDED, TaskState
 from taskd.core.tasks.task import Task
 
@@ -23,36 +23,36 @@ class ArrayCount(Struct, eq=False):
     counts: list[int]  # materialized tasks, by state
     unfinished: set[int] = set()  # the indexes of unfinished tasks
     array: Task | None = None  # the array's own task, while the array is open
-    entries: Entries | None = None  # builds the specs of new array tasks
+    builder: ArrayTaskBuilder | None = None  # builds the specs of new array tasks
     limited_sweep: bytes = b""  # the ID of the sweep, if its arrays share a `max_concurrent`
     # The indexes that still need a row; None until they are known.
-    numbers: Iterator[int] | None = None
-    _next_number: int | None = None  # the next value of `pending_indexes`
+    pending_indexes: Iterator[int] | None = None
+    _next_index: int | None = None  # the next value of `pending_indexes`
     position: int = -1  # the last index that was taken
-    written_ahead: set[int] = set()  # indexes after `position` that already have a row
+    materialized_ahead: set[int] = set()  # indexes after `position` that already have a row
     to_cancel: list[int] | None = None  # the indexes of the tasks to cancel; None unless the array is being cancelled
     is_reading: bool = False  # whether a read or cancellation of its tasks is in progress
 
-    def set_unwritten(self, numbers: Iterator[int], position: int) -> None:
+    def set_unmaterialized(self, pending_indexes: Iterator[int], position: int) -> None:
         """Set the indexes that need a row. Those after `position` that got one in the meantime are skipped."""
-        self.numbers = numbers
+        self.pending_indexes = pending_indexes
         self.position = position
-        self.written_ahead = {number for number in self.written_ahead if number > position}
-        self._next_number = next(numbers, None)
+        self.materialized_ahead = {index for index in self.materialized_ahead if index > position}
+        self._next_index = next(pending_indexes, None)
 
-    def peek_unwritten(self) -> int | None:
+    def peek_unmaterialized(self) -> int | None:
         """Return the next index that needs a row, or None if none is left."""
-        assert self.numbers is not None
-        while self._next_number in self.written_ahead:
-            self.written_ahead.remove(self._next_number)
-            self._next_number = next(self.numbers, None)
-        return self._next_number
+        assert self.pending_indexes is not None
+        while self._next_index in self.materialized_ahead:
+            self.materialized_ahead.remove(self._next_index)
+            self._next_index = next(self.pending_indexes, None)
+        return self._next_index
 
-    def mark_written(self, number: int) -> None:
+    def mark_materialized(self, index: int) -> None:
         """Record that `index`, which `peek_unmaterialized` returned, is getting its row now."""
-        assert self.numbers is not None
-        self.position = number
-        self._next_number = next(self.numbers, None)
+        assert self.pending_indexes is not None
+        self.position = index
+        self._next_index = next(self.pending_indexes, None)
 
 
 class ArrayCounts:
@@ -66,77 +66,81 @@ class ArrayCounts:
 
     def get(self, task_id: bytes) -> ArrayCount | None:
         """Return an array's counters, given its ID or the ID of one of its tasks."""
-        return self._by_prefix.get(array_prefix_of(task_id))
+        return self._by_prefix.get(array_task_id_prefix(task_id))
 
-    def with_array(self) -> list[tuple[ArrayCount, Task]]:
+    def open_arrays(self) -> list[tuple[ArrayCount, Task]]:
         """Return (counters, array) for each open array."""
-        return [(tally, tally.array) for tally in self._by_prefix.values() if tally.array is not None]
+        return [
+            (array_count, array_count.array)
+            for array_count in self._by_prefix.values()
+            if array_count.array is not None
+        ]
 
-    def sharing_limit(self, tally: ArrayCount) -> list[ArrayCount]:
+    def sharing_limit(self, array_count: ArrayCount) -> list[ArrayCount]:
         """Return the counters of this and all other open arrays under the same `max_concurrent`, newest first."""
-        sharing = {tally, *self._by_limited_sweep.get(tally.limited_sweep, ())}
+        sharing = {array_count, *self._by_limited_sweep.get(array_count.limited_sweep, ())}
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
     def mark_dirty(self, prefix: bytes) -> ArrayCount:
         """Mark the counters for this array prefix as changed and return them, creating them if necessary."""
-        tally = self._by_prefix.get(prefix)
-        if tally is None:
+        array_count = self._by_prefix.get(prefix)
+        if array_count is None:
             state_count = max(TaskState) + 1
-            tally = ArrayCount(prefix, [0] * state_count)
-            self._by_prefix[prefix] = tally
-        self.dirty[tally] = None
-        return tally
+            array_count = ArrayCount(prefix, [0] * state_count)
+            self._by_prefix[prefix] = array_count
+        self.dirty[array_count] = None
+        return array_count
 
     def open(self, array: Task) -> None:
         """Attach a newly opened array to its counters, so that its tasks can be materialized."""
-        tally = self.mark_dirty(array_prefix_of(array.id))
-        tally.array = array
-        tally.entries = Entries(array.id, array.spec)
+        array_count = self.mark_dirty(array_task_id_prefix(array.id))
+        array_count.array = array
+        array_count.builder = ArrayTaskBuilder(array.id, array.spec)
         if array.spec.array is not None and array.spec.array.max_concurrent:
-            tally.limited_sweep = array.spec.array.sweep or array.id
-            self._by_limited_sweep.setdefault(tally.limited_sweep, {})[tally] = None
+            array_count.limited_sweep = array.spec.array.sweep or array.id
+            self._by_limited_sweep.setdefault(array_count.limited_sweep, {})[array_count] = None
 
     def close(self, array: Task) -> None:
         """Detach an array that is no longer open from its counters and from its sweep's `max_concurrent` limit."""
-        tally = self.mark_dirty(array_prefix_of(array.id))
-        tally.array = None
-        tally.entries = None
-        self.unfinished_prefixes.discard(tally.prefix)
-        sharing = self._by_limited_sweep.get(tally.limited_sweep, {})
-        sharing.pop(tally, None)
+        array_count = self.mark_dirty(array_task_id_prefix(array.id))
+        array_count.array = None
+        array_count.builder = None
+        self.unfinished_prefixes.discard(array_count.prefix)
+        sharing = self._by_limited_sweep.get(array_count.limited_sweep, {})
+        sharing.pop(array_count, None)
         if not sharing:
-            self._by_limited_sweep.pop(tally.limited_sweep, None)
+            self._by_limited_sweep.pop(array_count.limited_sweep, None)
 
-    def forget(self, tally: ArrayCount) -> None:
+    def forget(self, array_count: ArrayCount) -> None:
         """Drop counters that have no open array and no unfinished task."""
-        del self._by_prefix[tally.prefix]
+        del self._by_prefix[array_count.prefix]
 
-    def add_entry(self, task_id: bytes, state: TaskState) -> None:
+    def add_task(self, task_id: bytes, state: TaskState) -> None:
         """Count an array task in this state, because it was materialized or changed state."""
-        tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
-        number = number_of(task_id)
-        tally.counts[state] += 1
+        array_count = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
+        index = array_index_of(task_id)
+        array_count.counts[state] += 1
         if state < SUCCEEDED:
-            tally.unfinished.add(number)
-        if number > tally.position:
-            tally.written_ahead.add(number)
+            array_count.unfinished.add(index)
+        if index > array_count.position:
+            array_count.materialized_ahead.add(index)
 
-    def remove_entry(self, task_id: bytes, state: TaskState) -> None:
+    def remove_task(self, task_id: bytes, state: TaskState) -> None:
         """Stop counting an array task in this state, because it is changing state or was purged."""
-        tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
-        tally.counts[state] -= 1
-        tally.unfinished.discard(number_of(task_id))
+        array_count = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
+        array_count.counts[state] -= 1
+        array_count.unfinished.discard(array_index_of(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
         """Count an array task's state change.
 
         Finishing or being deferred marks the array as dirty, because it frees capacity for another task.
         """
-        tally = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
-        tally.counts[before] -= 1
-        tally.counts[state] += 1
+        array_count = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
+        array_count.counts[before] -= 1
+        array_count.counts[state] += 1
         if state >= SUCCEEDED:
-            tally.unfinished.discard(number_of(task_id))
-            self.dirty[tally] = None
+            array_count.unfinished.discard(array_index_of(task_id))
+            self.dirty[array_count] = None
         elif state is DEFERRED:
-            self.dirty[tally] = None
+            self.dirty[array_count] = None

@@ -22,33 +22,33 @@ class AtMostOnceGuard:
         self._context = context
         self._queue = queue
         self._standbys = standbys
-        self._kept_until = 0.0
+        self._held_until = 0.0
 
     def begin(self, until: float, *, is_behind: bool) -> None:
         """Start the term. `is_behind` means that this scheduler may be missing commits from the last known leader."""
-        self._kept_until = until
+        self._held_until = until
         if is_behind:
-            self._keep_back()
+            self._hold_back()
 
     def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
         """Check the attempts that a worker reports. An attempt from an unknown commit shows that rows are missing."""
-        if now >= self._kept_until:
+        if now >= self._held_until:
             return
         covers = self._context.outbox.version_vector.covers
-        of_unknown_commits = (key for key in keys if not covers(key.commit_id))
-        if any(self._context.common.signer.verified_keys(of_unknown_commits)):
-            self._keep_back()
+        unknown_keys = (key for key in keys if not covers(key.commit_id))
+        if any(self._context.common.signer.verified_keys(unknown_keys)):
+            self._hold_back()
 
-    def _keep_back(self) -> None:
-        self._queue.kept_until_utc = self._context.utc(self._kept_until)
+    def _hold_back(self) -> None:
+        self._queue.held_until_utc = self._context.utc(self._held_until)
 
     @property
     def next_deadline(self) -> float | None:
         """The monotonic time at which the tasks are released, or None if none are held back."""
-        return self._kept_until if self._queue.kept_until_utc is not None else None
+        return self._held_until if self._queue.held_until_utc is not None else None
 
     def end_turn(self, now: float) -> None:
         """Release the tasks if the hold has expired, or if all schedulers have been merged."""
-        if self._queue.kept_until_utc is not None and (now >= self._kept_until or self._standbys.has_all_commits(now)):
-            self._queue.kept_until_utc = None
+        if self._queue.held_until_utc is not None and (now >= self._held_until or self._standbys.has_all_commits(now)):
+            self._queue.held_until_utc = None
             self._queue.mark_all_fresh()

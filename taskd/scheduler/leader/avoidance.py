@@ -15,39 +15,39 @@ from taskd.core.tasks.task import Task
 AVOID_S = 60.0
 
 
-def avoided_by(task: Task, now_utc: float) -> frozenset[int]:
+def avoided_workers(task: Task, now_utc: float) -> frozenset[int]:
     """Return the node IDs of the workers that a task currently avoids."""
     if not task.record.attempts:
         return frozenset()
-    if abs(now_utc - avoids_since_utc(task)) >= avoids_for_s(task):  # The clock may have been set back.
+    if abs(now_utc - avoidance_start_utc(task)) >= avoidance_duration_s(task):  # The clock may have been set back.
         return frozenset()
-    return frozenset(attempt.worker for attempt in task.record.attempts if _went_wrong(attempt))
+    return frozenset(attempt.worker for attempt in task.record.attempts if _is_failed_or_rejected(attempt))
 
 
-def avoids_for_s(task: Task) -> float:
+def avoidance_duration_s(task: Task) -> float:
     """Return how long a retry avoids workers: usually AVOID_S.
 
     An HTTP 503 is often brief. So if all failures were 503s, the duration is only as long as the task has been getting
     them.
     """
-    wrong = [attempt for attempt in task.record.attempts if _went_wrong(attempt)]
-    if wrong and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in wrong):
-        return min(avoids_since_utc(task) - wrong[0].dispatched_utc, AVOID_S)
+    failed = [attempt for attempt in task.record.attempts if _is_failed_or_rejected(attempt)]
+    if failed and all(attempt.outcome is Outcome.UNAVAILABLE for attempt in failed):
+        return min(avoidance_start_utc(task) - failed[0].dispatched_utc, AVOID_S)
     return AVOID_S
 
 
-def avoids_since_utc(task: Task) -> float:
+def avoidance_start_utc(task: Task) -> float:
     """Return when a retry starts avoiding workers: when it became ready, or was first dispatched.
 
     Recalling a retry therefore does not restart the period.
     """
     since_utc = task.changed_s
     for attempt in reversed(task.record.attempts):
-        if _went_wrong(attempt):
+        if _is_failed_or_rejected(attempt):
             break
         since_utc = attempt.dispatched_utc
     return since_utc
 
 
-def _went_wrong(attempt: Attempt) -> bool:
+def _is_failed_or_rejected(attempt: Attempt) -> bool:
     return is_failure(attempt.outcome) or attempt.outcome in (Outcome.RETURNED, Outcome.UNAVAILABLE)

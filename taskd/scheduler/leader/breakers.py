@@ -28,7 +28,7 @@ SUCCESSES_PER_PROBE = 20  # Applies while no task waits. Otherwise every one of 
 PREFETCHED_PER_SUCCESS = 4  # The slope of a sweep's slow start on a worker.
 CALLS_KEPT_S = 7 * 86_400.0
 
-NOBODY: frozenset[int] = frozenset()
+NO_WORKERS: frozenset[int] = frozenset()
 
 
 class Breaker:
@@ -100,7 +100,7 @@ class Breakers:
         """Return the workers that must not receive this task now. A half-open worker may receive it as a probe."""
         group = self.tripped.get(group_of(task.id, task.spec)) if self.tripped else None
         if group is None:
-            return NOBODY
+            return NO_WORKERS
         limit = self.baseline(group, task) + FAILURE_THRESHOLD
         return frozenset(
             node_id for node_id, it in group.suspects.items() if it.failures >= limit and not it.is_half_open
@@ -114,7 +114,7 @@ class Breakers:
         for worker in self._registry:
             breaker = group.breakers.get(worker.node_id)
             failures = 0 if breaker is None else breaker.failures
-            if failures >= best or not worker.may_take or not worker.could_run(task.scheduling_class):
+            if failures >= best or not worker.is_available or not worker.could_run(task.scheduling_class):
                 continue
             if self._is_peer(task, worker) or group.key in worker.groups:
                 best = failures
@@ -125,9 +125,9 @@ class Breakers:
     def _expects_healthy_worker(self, group: BreakerGroup) -> bool:
         # Otherwise a reboot of the healthy worker, or a failover, would hand the whole sweep to the broken one.
         for worker in self._departures.recent(group.last_task.spec.type):
-            is_yet_to_register = worker.info is None and not worker.has_stopped and worker.drain_reason is None
+            is_unregistered = worker.info is None and not worker.has_stopped and worker.drain_reason is None
             breaker = group.breakers.get(worker.node_id)
-            if is_yet_to_register or (breaker is not None and breaker.successes and not breaker.is_suspect):
+            if is_unregistered or (breaker is not None and breaker.successes and not breaker.is_suspect):
                 return True
         return False
 
@@ -140,8 +140,8 @@ class Breakers:
         group = self._groups.get(group_of(task.id, task.spec))
         breaker = group.breakers.get(worker.node_id) if group is not None else None
         if breaker is None:
-            return task.spec.entry is None
-        if task.spec.entry is None:
+            return task.spec.array_task is None
+        if task.spec.array_task is None:
             return not breaker.is_suspect
         window = worker.offer.slots + PREFETCHED_PER_SUCCESS * breaker.successes
         return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
@@ -162,7 +162,7 @@ class Breakers:
     def on_success(self, task: Task, now: float) -> None:
         """Record that the task's last attempt succeeded, which closes the breaker of its worker."""
         key = group_of(task.id, task.spec)
-        if task.spec.entry is None and key not in self._groups:
+        if task.spec.array_task is None and key not in self._groups:
             return
         attempt = task.record.attempts[-1]
         group, breaker = self._get_or_create(key, task, now)
@@ -263,7 +263,7 @@ class Breakers:
     def has_waiting_tasks(self, group: BreakerGroup) -> bool:
         """Return whether tasks with the group's owner and type wait for a worker."""
         spec = group.last_task.spec
-        return any((it.owner, it.type) == (spec.owner, spec.type) for it in self._task_cache.queue.waiting())
+        return any((it.owner, it.type) == (spec.owner, spec.type) for it in self._task_cache.queue.waiting_counts())
 
     def _is_finished(self, group: BreakerGroup) -> bool:
         if isinstance(group.key, bytes):

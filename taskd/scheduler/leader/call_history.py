@@ -64,15 +64,15 @@ class CallHistory:
         self._registry = registry
         self._series: dict[SeriesKey, _Series] = {}
         self.started_at = 0.0  # set when the term begins
-        self._collected_in = -1  # the step of the last garbage collection
-        self._overflowed_in = -STEPS  # the last step in which a call was not tracked
+        self._last_gc_step = -1  # the step of the last garbage collection
+        self._last_overflow_step = -STEPS  # the last step in which a call was not tracked
 
     def record(self, worker: KnownWorker, calls: Iterable[tuple[Task, AttemptEnded]], now: float) -> None:
         """Count the attempts of one report, except those that have not started, or were interrupted or cancelled."""
         number = self._step_number(now)
         series_by_type: dict[str, list[_Series]] = {}
         for task, ended in calls:
-            if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_wanted:
+            if not ended.started_utc or ended.outcome in _INTERRUPTED or task.record.cancel_requested:
                 continue
             type = task.spec.type
             if type not in series_by_type:
@@ -90,21 +90,21 @@ class CallHistory:
         service = worker.services.get(type)
         if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
             service = self._registry.declaration_of(type)
-        found = []
+        tracked = []
         for key in (type, (worker.node_id, "" if service is None else service.name)):
             series = self._series.get(key) or self._add_series(key, number)
             if series is not None:
                 if series.steps[-1].number != number:
                     series.steps.append(_Step(number))
-                found.append(series)
-        return found
+                tracked.append(series)
+        return tracked
 
     def _add_series(self, key: SeriesKey, number: int) -> _Series | None:
-        if self._collected_in != number:
-            self._collected_in = number
+        if self._last_gc_step != number:
+            self._last_gc_step = number
             self._series = {key: it for key, it in self._series.items() if it.steps[-1].number > number - STEPS}
         if len(self._series) >= SERIES_MAX:
-            self._overflowed_in = number
+            self._last_overflow_step = number
             return None
         series = self._series[key] = _Series(number)
         return series
@@ -122,7 +122,7 @@ class CallHistory:
         """Summarize the calls of a type or an instance. None if it may have had calls that were not tracked."""
         window = self._window(now)
         series = self._series.get(key)
-        if series is None and self._overflowed_in >= window.start:
+        if series is None and self._last_overflow_step >= window.start:
             return None
         recorded = {} if series is None else {step.number: step for step in series.steps}
         steps = [recorded.get(number) or _Step(number) for number in window]

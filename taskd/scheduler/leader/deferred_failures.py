@@ -50,8 +50,8 @@ class DeferredFailures:
 
     def review_all(self, now: float) -> None:
         """Review the tasks that were deferred in earlier ticks. Called once a second."""
-        new = self._task_cache.newly_deferred  # These may be adopted at the end of this tick.
-        self._review([task for task in self._task_cache.deferred.values() if task.id not in new], now)
+        newly_deferred = self._task_cache.newly_deferred  # These may be adopted at the end of this tick.
+        self._review([task for task in self._task_cache.deferred.values() if task.id not in newly_deferred], now)
 
     def review_new(self, now: float) -> None:
         """Review the tasks that were deferred in this tick."""

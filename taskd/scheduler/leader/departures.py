@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-RETURN_S = 300.0  # Longer than a reboot.
+RETURN_WINDOW_S = 300.0  # Longer than a reboot.
 
 
 class _Availability(NamedTuple):
@@ -34,12 +34,12 @@ class Departures:
         """
         for worker in self._registry:
             availability = self._availability_of(worker)
-            if type not in availability.types and self._now < availability.since + RETURN_S:
+            if type not in availability.types and self._now < availability.since + RETURN_WINDOW_S:
                 yield worker
 
     def _availability_of(self, worker: KnownWorker) -> _Availability:
         """Return the types that a worker accepts now, and since when that set has been unchanged."""
-        types = worker.types if worker.may_take else frozenset()
+        types = worker.types if worker.is_available else frozenset()
         known = self._availabilities.get(worker.node_id)
         if known is not None and known.types == types:
             return known

@@ -17,7 +17,14 @@ from msgspec.structs import replace
 
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
-from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of, short_id
+from taskd.core.tasks.arrays import (
+    array_id_prefix,
+    array_index_of,
+    array_task_id_prefix,
+    is_array,
+    is_array_task,
+    short_id,
+)
 from taskd.core.tasks.backlog import ID_BYTES
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
@@ -26,14 +33,14 @@ from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.context import EnsureLoaded, LeaderContext
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
-from taskd.scheduler.leader.sweep_reads import read_arrays, read_end
+from taskd.scheduler.leader.sweep_reads import read_arrays, read_final_state
 from taskd.scheduler.replication.standby_tracker import StandbyTracker
-from taskd.util.formats.limits import ENTRIES_MAX
+from taskd.util.formats.limits import ARRAY_TASKS_MAX
 
-NAMED_MAX = 3  # Per message.
-AT_ONCE = 1000  # Dependent tasks released or cancelled per tick.
+LISTED_TASKS_MAX = 3  # Per message.
+DEPENDENTS_PER_TICK = 1000  # Dependent tasks released or cancelled per tick.
 PURGED = 0  # The pseudo-state of an upstream task that no longer has a row.
-_ENDINGS: dict[int, str] = {
+_OUTCOME_TEXTS: dict[int, str] = {
     PURGED: "does not exist any more",
     SUCCEEDED: "succeeded, and this task waited for a failure",
     FAILED: "failed",
@@ -43,7 +50,7 @@ _ENDINGS: dict[int, str] = {
 }
 
 
-class _EndedUpstream(Struct, frozen=True):
+class _FinishedUpstream(Struct, frozen=True):
     """A finished upstream task whose dependents have yet to be notified."""
 
     id: bytes
@@ -66,7 +73,7 @@ class Dependencies:
         self._conditions = PackedSet(2 * ID_BYTES + 1)
         # Each element is (dependent ID, upstream ID), and stays until the upstream task finishes.
         self._unmet = PackedSet(2 * ID_BYTES)
-        self._ended_upstreams: deque[_EndedUpstream] = deque()
+        self._finished_upstreams: deque[_FinishedUpstream] = deque()
         # Upstream tasks whose state must be read, because they may have finished already.
         self._upstreams_to_read: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
@@ -75,25 +82,26 @@ class Dependencies:
         self._awaiting_retry: dict[bytes, dict[bytes, None]] = {}
 
     @property
-    def is_behind(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether there is more to do in the next tick."""
-        return bool(self._ended_upstreams)
+        return bool(self._finished_upstreams)
 
     def wait_text(self, task_id: bytes) -> str:
         """Describe what a task is still waiting for."""
-        upstreams = [pair[ID_BYTES:] for pair in self._unmet.starting_with(task_id, NAMED_MAX + 1)]
-        more = " and others" if len(upstreams) > NAMED_MAX else ""
+        upstreams = [pair[ID_BYTES:] for pair in self._unmet.starting_with(task_id, LISTED_TASKS_MAX + 1)]
+        more = " and others" if len(upstreams) > LISTED_TASKS_MAX else ""
         unknown = [upstream for upstream in upstreams if upstream in self._missing_upstreams]
         if unknown:
-            return f"another scheduler, which is offline, may know the outcome of {short(unknown[0])}"
-        return f"it waits for {', '.join(map(short, upstreams[:NAMED_MAX]))}{more} to finish"
+            return f"another scheduler, which is offline, may know the outcome of {task_label(unknown[0])}"
+        return f"it waits for {', '.join(map(task_label, upstreams[:LISTED_TASKS_MAX]))}{more} to finish"
 
     def is_needed(self, task_id: bytes) -> bool:
         """Whether an unfinished task depends on `task_id`. An array and its tasks are needed together."""
-        if not (is_array(task_id) or is_entry(task_id)):
+        if not (is_array(task_id) or is_array_task(task_id)):
             return bool(self._conditions.starting_with(task_id, 1))
         return any(
-            self._conditions.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
+            self._conditions.starting_with(prefix, 1)
+            for prefix in (array_task_id_prefix(task_id), array_id_prefix(task_id))
         )
 
     def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
@@ -112,7 +120,7 @@ class Dependencies:
 
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
-                for _, dependent in map(_unpack, self._conditions.starting_with(upstream, ENTRIES_MAX)):
+                for _, dependent in map(_unpack, self._conditions.starting_with(upstream, ARRAY_TASKS_MAX)):
                     if self._unmet.starting_with(dependent, 1):
                         self._unmet.add(dependent + upstream)
                         self._upstreams_to_read[upstream] = None
@@ -125,26 +133,28 @@ class Dependencies:
         if self._missing_upstreams and self._standbys.has_all_commits(now):
             self._upstreams_to_read |= self._missing_upstreams
             self._missing_upstreams.clear()
-        notifications_left = AT_ONCE
-        while self._lifecycle.dependency_changes or (self._ended_upstreams and notifications_left > 0):
+        notifications_left = DEPENDENTS_PER_TICK
+        while self._lifecycle.dependency_changes or (self._finished_upstreams and notifications_left > 0):
             changed = self._lifecycle.dependency_changes
             self._lifecycle.dependency_changes = []
             for task in changed:
                 self._on_task_changed(task, now)
-            if self._ended_upstreams and notifications_left > 0:
-                notifications_left -= self._notify_dependents(self._ended_upstreams.popleft(), notifications_left, now)
+            if self._finished_upstreams and notifications_left > 0:
+                notifications_left -= self._notify_dependents(
+                    self._finished_upstreams.popleft(), notifications_left, now
+                )
         unread = [task_id for task_id in self._upstreams_to_read if task_id not in self._lifecycle.tasks]
         self._upstreams_to_read.clear()
         if unread:
             self._context.after_commit(partial(self._read_states, unread))
-        self._lifecycle.has_dependents = bool(self._conditions or self._awaiting_retry) or self.is_behind
+        self._lifecycle.has_dependents = bool(self._conditions or self._awaiting_retry) or self.has_pending_work
 
     def _read_states(self, ids: list[bytes], now: float) -> None:
         self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
 
     def _on_task_changed(self, task: Task, now: float) -> None:
         """Register an unfinished task's conditions. For a finished task, drop them and notify its dependents."""
-        after = () if is_entry(task.id) else task.spec.after
+        after = () if is_array_task(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.register(task.id, task.state, after)
             return
@@ -154,10 +164,10 @@ class Dependencies:
         if task.state < SUCCEEDED:
             self._upstreams_to_read[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
-            self._on_upstream_ended(task.id, task.state, task.spec, now)
+            self._on_upstream_finished(task.id, task.state, task.spec, now)
         self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
         if task.spec.array is not None:  # Some of the array's tasks may never have been materialized.
-            conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
+            conditions = self._conditions.starting_with(array_task_id_prefix(task.id), ARRAY_TASKS_MAX)
             self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
@@ -166,23 +176,23 @@ class Dependencies:
             state = event.states.get(task_id)
             if state is not None:
                 if state >= SUCCEEDED:
-                    self._on_upstream_ended(task_id, state, None, now)
+                    self._on_upstream_finished(task_id, state, None, now)
             elif self._context.outbox.is_outdated(task_id, None):
                 self._upstreams_to_read[task_id] = None
             elif (
-                is_entry(task_id)
-                and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.unfinished_prefixes
+                is_array_task(task_id)
+                and array_task_id_prefix(task_id) in self._lifecycle.task_cache.array_counts.unfinished_prefixes
             ):
                 pass  # The array task is not materialized yet.
             else:
                 self._on_missing(task_id, now)
 
-    def _on_upstream_ended(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
+    def _on_upstream_finished(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
         """Queue a finished task so that its dependents are notified. For an array, first read its whole sweep."""
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
-            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
+            self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
         """Wait for any unfinished retry in a finished upstream array's sweep, or else read the sweep's outcome."""
@@ -191,11 +201,11 @@ class Dependencies:
             self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
             self._lifecycle.has_dependents = True
         elif sweep is not None and sweep.has_all_arrays:
-            read_end(self._context, sweep, partial(self._on_sweep_ended, upstream, sweep.first.spec))
+            read_final_state(self._context, sweep, partial(self._on_sweep_finished, upstream, sweep.first.spec))
         else:
             self._on_missing(upstream, now)
 
-    def _on_sweep_ended(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
+    def _on_sweep_finished(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
         """Queue a finished sweep so that its dependents are notified.
 
         `state` is None if some of its rows are missing.
@@ -203,25 +213,25 @@ class Dependencies:
         if state is None:
             self._on_missing(upstream, now)
         else:
-            self._ended_upstreams.append(_EndedUpstream(upstream, state, spec))
+            self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
         """Treat an upstream task without a row as purged, unless an absent scheduler may still have the row."""
         if self._standbys.has_all_commits(now):
-            self._ended_upstreams.append(_EndedUpstream(upstream, PURGED, None))
+            self._finished_upstreams.append(_FinishedUpstream(upstream, PURGED, None))
         else:
             self._missing_upstreams[upstream] = None
 
-    def _notify_dependents(self, ended: _EndedUpstream, count: int, now: float) -> int:
+    def _notify_dependents(self, finished: _FinishedUpstream, count: int, now: float) -> int:
         """Notify the next `count` dependents of a finished upstream task. Returns how many were found."""
-        upstream = ended.id
-        keys = self._conditions.starting_with(upstream, count, ended.cursor)
+        upstream = finished.id
+        keys = self._conditions.starting_with(upstream, count, finished.cursor)
         if len(keys) == count:
-            self._ended_upstreams.appendleft(replace(ended, cursor=keys[-1]))
+            self._finished_upstreams.appendleft(replace(finished, cursor=keys[-1]))
         dependents = [
             (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._unmet
         ]
-        has_succeeded = None if ended.state == PURGED else ended.state == SUCCEEDED
+        has_succeeded = None if finished.state == PURGED else finished.state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
             """Cancel each dependent whose condition has failed, and release each one that waits for nothing else."""
@@ -230,8 +240,10 @@ class Dependencies:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._unmet.discard(dependent + upstream):
                     continue  # The dependent finished in the meantime, or another leader released it.
-                if not condition.holds(has_succeeded):
-                    reason = f"{_name_for(task.spec.owner, upstream, ended.spec)} {_ENDINGS[ended.state]}"
+                if not condition.is_satisfied(has_succeeded):
+                    reason = (
+                        f"{_label_for_user(task.spec.owner, upstream, finished.spec)} {_OUTCOME_TEXTS[finished.state]}"
+                    )
                     self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
                 elif not self._unmet.starting_with(dependent, 1):
                     self._lifecycle.on_dependencies_met(task, now_utc)
@@ -242,24 +254,24 @@ class Dependencies:
 
 def _pack(condition: Condition, dependent: bytes) -> bytes:
     """Encode a condition as an element of `_conditions`: the upstream ID, a flags byte, and the dependent's ID."""
-    allowed_ends = condition.allows_failure | condition.allows_success << 1
-    return condition.id + bytes((allowed_ends,)) + dependent
+    flags = condition.allows_failure | condition.allows_success << 1
+    return condition.id + bytes((flags,)) + dependent
 
 
 def _unpack(key: bytes) -> tuple[Condition, bytes]:
     """Decode an element of `_conditions` into the condition and the ID of its dependent."""
-    allowed_ends = key[ID_BYTES]
-    condition = Condition(key[:ID_BYTES], allows_failure=bool(allowed_ends & 1), allows_success=bool(allowed_ends & 2))
+    flags = key[ID_BYTES]
+    condition = Condition(key[:ID_BYTES], allows_failure=bool(flags & 1), allows_success=bool(flags & 2))
     return condition, key[ID_BYTES + 1 :]
 
 
-def short(task_id: bytes) -> str:
+def task_label(task_id: bytes) -> str:
     """Return how messages refer to a task."""
-    return f"task {number_of(task_id)} of a sweep" if is_entry(task_id) else short_id(task_id)
+    return f"task {array_index_of(task_id)} of a sweep" if is_array_task(task_id) else short_id(task_id)
 
 
-def _name_for(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
+def _label_for_user(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
     """Return a task's short ID, plus its name if `user` owns it. Other users' task names may be hidden."""
     if spec is not None and spec.owner == user and spec.name:
-        return f"{short(task_id)} ({spec.name})"
-    return short(task_id)
+        return f"{task_label(task_id)} ({spec.name})"
+    return task_label(task_id)

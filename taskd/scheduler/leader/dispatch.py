@@ -13,7 +13,7 @@ from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
 from taskd.scheduler.leader.placement import place
 from taskd.scheduler.leader.placement_rules import PlacementRules
-from taskd.scheduler.leader.prefetch import misplaced, patience_s, prefetched
+from taskd.scheduler.leader.prefetch import misplaced_tasks, prefetched_tasks, time_until_recall_s
 from taskd.scheduler.leader.reservation import Reservation
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
@@ -33,7 +33,7 @@ class Dispatch:
         self._registry = registry
         self._rules = rules
 
-    def hand_out(self, now_utc: float) -> None:
+    def run_placement(self, now_utc: float) -> None:
         """Run one round of placement, and recall the unstarted tasks that should no longer wait at their workers."""
         rules = self._rules
         rules.review(now_utc)
@@ -45,7 +45,7 @@ class Dispatch:
             self._recall_from_reserved(reservation)
         if not self._lifecycle.queue.stuck:
             # No task is ready, so recall prefetched tasks that another worker could start.
-            for worker, tasks in misplaced(self._registry, self._rules):
+            for worker, tasks in misplaced_tasks(self._registry, self._rules):
                 self.recall(worker, tasks)
 
     def recall_overdue(self, now_utc: float) -> float | None:
@@ -59,10 +59,10 @@ class Dispatch:
             if not worker.is_connected:
                 continue
             overdue = []
-            for task in prefetched(worker):
+            for task in prefetched_tasks(worker):
                 assert task.scheduling_class is not None
-                if (left_s := patience_s(task, now_utc)) > 0:
-                    next_s = min(next_s, left_s)
+                if (remaining_s := time_until_recall_s(task, now_utc)) > 0:
+                    next_s = min(next_s, remaining_s)
                 else:
                     task.scheduling_class.mean_s = None
                     overdue.append(task)
@@ -75,9 +75,9 @@ class Dispatch:
         Nothing is recalled if that task is short, and so may itself wait at the worker (a load limit above 1).
         """
         worker = reservation.worker
-        if reservation.limit > 1 or worker.slots_taken <= worker.offer.slots:
+        if reservation.load_limit > 1 or worker.slots_taken <= worker.offer.slots:
             return
-        beyond_slots = worker.in_slots[worker.offer.slots :]
+        beyond_slots = worker.tasks_in_slots[worker.offer.slots :]
         waiting = [task for task in beyond_slots if task.state is ASSIGNED and not task.is_recalled]
         self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
 
@@ -85,12 +85,12 @@ class Dispatch:
         """Create an attempt for each task that placement chooses, and send the attempts to their workers in batches."""
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
-        begin = self._lifecycle.begin_attempt
+        begin_attempt = self._lifecycle.create_attempt
         settings = self._context.settings
         placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
             node_id = worker.node_id
-            key = begin(task, node_id, now_utc)
+            key = begin_attempt(task, node_id, now_utc)
             batch = runs.get(node_id)
             if batch is None:
                 batch = []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, number_of
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, array_task_id
 from taskd.core.tasks.spec import QUEUED
 from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.task_cache import TaskCache
@@ -20,7 +20,7 @@ ROUNDS_MAX = 3  # A task waits for its worker while the other slots take about t
 
 class _SweepDownloads(Struct):
     workers: dict[bytes, int] = {}  # task ID -> node ID of the worker that has its input; ascending
-    last_number: int = -1  # Tasks up to this index have been considered.
+    last_index: int = -1  # Tasks up to this index have been considered.
 
 
 class DownloadsAhead:
@@ -36,28 +36,28 @@ class DownloadsAhead:
         Returns that task's archives, or an empty tuple if no download is useful.
         """
         assert started.scheduling_class is not None
-        entry = started.spec.entry
-        if entry is None:
+        array_task = started.spec.array_task
+        if array_task is None:
             return ()
         if is_short(started.scheduling_class):
             return ()  # The successors of a short task are assigned already.
-        if not worker.may_take or not _own_archives(started):
+        if not worker.is_available or not _per_task_archives(started):
             return ()
-        sweep = self.sweeps.setdefault(entry.array, _SweepDownloads())
-        sweep.last_number = max(sweep.last_number, entry.number)
-        later = self._next_entry(entry.array, sweep)
-        if later is None or _own_archives(later) == _own_archives(started):  # Small inputs share an archive.
+        sweep = self.sweeps.setdefault(array_task.array, _SweepDownloads())
+        sweep.last_index = max(sweep.last_index, array_task.index)
+        later = self._next_waiting_task(array_task.array, sweep)
+        if later is None or _per_task_archives(later) == _per_task_archives(started):  # Small inputs share an archive.
             return ()
         sweep.workers[later.id] = worker.node_id
-        return _own_archives(later)
+        return _per_task_archives(later)
 
-    def _next_entry(self, array: bytes, sweep: _SweepDownloads) -> Task | None:
+    def _next_waiting_task(self, array: bytes, sweep: _SweepDownloads) -> Task | None:
         """Advance `sweep.last_index` to the next array task awaiting its first attempt, and return that task."""
         missing = 0
-        for number in range(sweep.last_number + 1, NUMBER_MAX + 1):
-            task = self._task_cache.tasks.get(entry_id(array, number))
+        for index in range(sweep.last_index + 1, ARRAY_INDEX_MAX + 1):
+            task = self._task_cache.tasks.get(array_task_id(array, index))
             if task is not None:
-                sweep.last_number = number
+                sweep.last_index = index
                 if self._is_waiting(task.id):
                     return task
             elif (missing := missing + 1) == MISSING_MAX:
@@ -70,13 +70,15 @@ class DownloadsAhead:
         If another worker has downloaded the input of `first`, this worker gets a nearby array task whose input it has
         downloaded itself. Otherwise it gets `first`.
         """
-        sweep = self.sweeps.get(first.spec.entry.array) if first.spec.entry is not None else None
+        sweep = self.sweeps.get(first.spec.array_task.array) if first.spec.array_task is not None else None
         if sweep is None or first.id not in sweep.workers:
             return first
-        own = (it for it, node_id in sweep.workers.items() if node_id == worker.node_id and self._is_waiting(it))
-        chosen = self._task_cache.tasks[next(own, first.id)]
+        downloaded_here = (
+            it for it, node_id in sweep.workers.items() if node_id == worker.node_id and self._is_waiting(it)
+        )
+        chosen = self._task_cache.tasks[next(downloaded_here, first.id)]
         queue = self._task_cache.queue
-        is_near = number_of(chosen.id) - number_of(first.id) <= ROUNDS_MAX * len(sweep.workers)
+        is_near = array_index_of(chosen.id) - array_index_of(first.id) <= ROUNDS_MAX * len(sweep.workers)
         if not is_near or queue.class_queue_of(chosen) is not queue.class_queue_of(first):
             chosen = first
         del sweep.workers[chosen.id]
@@ -98,6 +100,6 @@ class DownloadsAhead:
                 del self.sweeps[array]
 
 
-def _own_archives(task: Task) -> tuple[str, ...]:
+def _per_task_archives(task: Task) -> tuple[str, ...]:
     """Return the input archives that are specific to this array task."""
-    return tuple(name for name, _ in task.spec.files.own) if task.spec.files is not None else ()
+    return tuple(name for name, _ in task.spec.files.per_task) if task.spec.files is not None else ()

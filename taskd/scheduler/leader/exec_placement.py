@@ -39,9 +39,9 @@ def _may_start_first(
 ) -> bool:
     scheduling_class = class_queue.scheduling_class
     task = class_queue.first()
-    if task is None or queue.is_kept_back(scheduling_class) or registry.policy.stopped_by(scheduling_class):
+    if task is None or queue.is_held_back(scheduling_class) or registry.policy.blocking_limit(scheduling_class):
         return False
-    return _has_capacity(worker, scheduling_class) and rules.rule_against(task, worker) is None
+    return _has_capacity(worker, scheduling_class) and rules.blocking_rule(task, worker) is None
 
 
 def _has_capacity(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:

@@ -15,27 +15,27 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.arrays import array_index_of
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches, mixes_size_and_number
 from taskd.core.tasks.devices import WHOLE_DEVICE
-from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, Outcome, TaskState, decode_report
+from taskd.core.tasks.privilege_guards import REJECTION_REASONS, SUBMITTERS_LABEL
+from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
+from taskd.core.tasks.spec import MILLI_PER_UNIT, Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, WHY
 from taskd.errors import short_list
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptProgress
+from taskd.protocol.messages import EMPTY_OFFER, AttemptProgress
 from taskd.scheduler.leader.arrays import Arrays
-from taskd.scheduler.leader.avoidance import avoids_for_s, avoids_since_utc
+from taskd.scheduler.leader.avoidance import avoidance_duration_s, avoidance_start_utc
 from taskd.scheduler.leader.leader import Leader
-from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.memory_estimates import MemoryEstimator
 from taskd.scheduler.leader.placement_rules import REBOOT_S_MAX, PlacementRule, PlacementRules
-from taskd.scheduler.leader.returns import NAMED_MAX
+from taskd.scheduler.leader.rejections import LISTED_NAMES_MAX
 from taskd.scheduler.leader.stalls import deadlock_of
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.scheduler.scheduler import Scheduler
 
 _HAS_FILES = Constraint(FILES_LABEL, "has")
-_ENDINGS = {
+_OUTCOME_TEXTS = {
     Outcome.SIGNAL: "was killed by a signal",
     Outcome.OOM: "ran out of memory",
     Outcome.TIMEOUT: "took too long",
@@ -43,7 +43,7 @@ _ENDINGS = {
     Outcome.SPAWN_FAILED: "could not start",
     Outcome.UNAVAILABLE: "got a 503 response, which uses no retry",
 }
-_KEPT_AWAY = {
+_RULE_TEXTS = {
     PlacementRule.STATE: "has capacity, but does not have the newest state of the task",
     PlacementRule.AVOIDANCE: "has capacity, but the task has failed there",
     PlacementRule.BACKOFF: "has capacity, but could not start or serve such a task",
@@ -66,7 +66,7 @@ class WorkerFit(Struct, frozen=True):
     name: str
     fits: bool
     ever: bool | None
-    why: str
+    reason: str
     is_connected: bool = True
     runs_as_owner: bool | None = None
 
@@ -101,20 +101,24 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
         return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_utc=task.record.due_utc)
     if task.state is TaskState.RETRYING:
         last = task.record.attempts[-1]
-        how = "failed" if last.outcome is None else _ENDINGS.get(last.outcome, "failed")
+        outcome_text = "failed" if last.outcome is None else _OUTCOME_TEXTS.get(last.outcome, "failed")
         return WaitReason(
-            "Backoff", f"attempt {last.number} {how}; it will be tried again", until_utc=task.record.due_utc
+            "Backoff", f"attempt {last.number} {outcome_text}; it will be tried again", until_utc=task.record.due_utc
         )
     if task.record.attempts and task.key is not None:
-        why = _explain_open_attempt(scheduler, task)
+        wait_reason = _explain_open_attempt(scheduler, task)
     else:
         assert task.scheduling_class is not None
-        why = explain_ready(scheduler, task.scheduling_class, task)
-    why = _with_last_return(scheduler, task, why)
+        wait_reason = explain_ready(scheduler, task.scheduling_class, task)
+    wait_reason = _with_last_rejection(scheduler, task, wait_reason)
     is_waiting = task.state in (TaskState.QUEUED, TaskState.ASSIGNED)
-    if is_waiting and scheduler.leader is not None and (awaited := scheduler.leader.rules.returns.awaited_text(task)):
-        return replace(why, text=f"{why.text}. {awaited}")
-    return why
+    if (
+        is_waiting
+        and scheduler.leader is not None
+        and (awaited := scheduler.leader.rules.rejections.describe_awaited_workers(task))
+    ):
+        return replace(wait_reason, text=f"{wait_reason.text}. {awaited}")
+    return wait_reason
 
 
 def _explain_deferred(leader: Leader, task: Task) -> WaitReason:
@@ -122,27 +126,28 @@ def _explain_deferred(leader: Leader, task: Task) -> WaitReason:
     if not absent:
         return WaitReason("MayStillRun", "its command no longer runs, and its result is about to be recorded")
     text = (
-        f"its command may still run on {short_list(absent, NAMED_MAX)}, behind a network partition, so its failure is "
+        f"its command may still run on {short_list(absent, LISTED_NAMES_MAX)}, behind a network partition, "
+        "so its failure is "
         f"deferred while a scheduler is missing. If that machine is gone for good: taskd node forget {absent[0]}"
     )
     return WaitReason("MayStillRun", text)
 
 
-def _with_last_return(scheduler: Scheduler, task: Task, why: WaitReason) -> WaitReason:
+def _with_last_rejection(scheduler: Scheduler, task: Task, wait_reason: WaitReason) -> WaitReason:
     """Add a worker's error to the explanation, if that worker rejected the task and will try it again."""
     attempts = task.record.attempts
     last = next((attempt for attempt in reversed(attempts) if attempt.outcome is not None), None)
     if last is None or last.outcome is not Outcome.RETURNED:
-        return why
+        return wait_reason
     error = decode_report(last.report).error
     if error is None:
-        return why
+        return wait_reason
     text = f"{scheduler.registry.name_of(last.worker)} could not start it: {error.message}"
-    if why.reason == PlacementRule.BACKOFF.value:
-        return replace(why, text=f"{text}. It is tried again after a pause")
-    if why.reason == "Assigned" and attempts[-1].worker == last.worker:
-        return replace(why, text=f"{text}. It was sent there again")
-    return why
+    if wait_reason.reason == PlacementRule.BACKOFF.value:
+        return replace(wait_reason, text=f"{text}. It is tried again after a pause")
+    if wait_reason.reason == "Assigned" and attempts[-1].worker == last.worker:
+        return replace(wait_reason, text=f"{text}. It was sent there again")
+    return wait_reason
 
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
@@ -151,37 +156,39 @@ def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitRea
     first = arrays.first_waiting(array.id)
     if first is None:
         return WaitReason("Entries", text)
-    if (entry := scheduler.task_cache.tasks.get(first)) is not None:
-        why = explain(scheduler, entry)
+    if (array_task := scheduler.task_cache.tasks.get(first)) is not None:
+        wait_reason = explain(scheduler, array_task)
     else:  # It has no row yet, or is only on disk, behind many other tasks.
-        why = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
-    return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
+        wait_reason = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
+    return replace(wait_reason, text=f"{text}; number {array_index_of(first)}: {wait_reason.text}")
 
 
 def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
     """Explain what a task that was dispatched to a worker is doing or waiting for."""
     attempt = task.record.attempts[-1]
     worker = scheduler.registry.get(attempt.worker)
-    where = worker.name if worker is not None else str(attempt.worker)
+    worker_name = worker.name if worker is not None else str(attempt.worker)
     if worker is None or not worker.is_connected:
-        then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
-        text = f"{where} is not connected; if it does not come back, the task {then}"
+        consequence = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
+        text = f"{worker_name} is not connected; if it does not come back, the task {consequence}"
         if task.spec.on_lost == "fail" and task.spec.type == "command":
             text += ", or waits while a scheduler is missing"
-        return WaitReason("WorkerAway", text, until_utc=scheduler.gives_up_utc(task))
+        return WaitReason("WorkerAway", text, until_utc=scheduler.grace_deadline_utc(task))
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
         advice = ". To discard its files, cancel it again" if is_cancelled else ""
-        return WaitReason("Delivery", f"its command has exited, and {where} {_phase_text(task.progress)}{advice}")
+        return WaitReason("Delivery", f"its command has exited, and {worker_name} {_phase_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
-        return WaitReason("Cancelling", f"it is being stopped on {where}")
-    if task.stopped_because:
-        return WaitReason("GivingWay", f"it is being stopped on {where}, and will resume: {task.stopped_because}")
+        return WaitReason("Cancelling", f"it is being stopped on {worker_name}")
+    if task.preemption_reason:
+        return WaitReason(
+            "GivingWay", f"it is being stopped on {worker_name}, and will resume: {task.preemption_reason}"
+        )
     if task.progress is not None and task.progress.phase:
         reason = "Setup" if task.progress.is_setup else "Blocked"
-        return WaitReason(reason, f"{where} {_phase_text(task.progress)}")
+        return WaitReason(reason, f"{worker_name} {_phase_text(task.progress)}")
     if task.state is TaskState.RUNNING:
-        return _explain_running(task, where)
+        return _explain_running(task, worker_name)
     if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text)
     return _explain_assigned(scheduler, task, worker)
@@ -190,16 +197,18 @@ def _explain_open_attempt(scheduler: Scheduler, task: Task) -> WaitReason:
 def _explain_assigned(scheduler: Scheduler, task: Task, worker: KnownWorker) -> WaitReason:
     """Explain why a connected worker has not started a task that was assigned to it."""
     assert task.scheduling_class is not None
-    tasks_ahead = list(takewhile(lambda other: other is not task, worker.not_begun))
-    lacking = worker.short_of(task.scheduling_class, worker.begun + tasks_ahead)
-    if not lacking:
+    tasks_ahead = list(takewhile(lambda other: other is not task, worker.unstarted_tasks))
+    shortages = worker.missing_resources(task.scheduling_class, worker.started_tasks + tasks_ahead)
+    if not shortages:
         return WaitReason(
             "Assigned", f"it was sent to {worker.name}, which has capacity for it and has not started it yet"
         )
-    wanted = "a free slot" if lacking == ["slots"] else f"free {' and '.join(lacking)}"
-    text = f"it waits at {worker.name} for {wanted}"
+    needed = "a free slot" if shortages == ["slots"] else f"free {' and '.join(shortages)}"
+    text = f"it waits at {worker.name} for {needed}"
     if scheduler.leader is not None:
-        text = "; ".join([text, *_kept_away_texts(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
+        text = "; ".join(
+            [text, *_blocking_rule_texts(_blocking_rules(scheduler.leader.rules, task, scheduler.registry))]
+        )
     return WaitReason("Assigned", text)
 
 
@@ -212,16 +221,16 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
         return ""
     if deadlock.cap is not None:
         kind, name = deadlock.cap
-        cap = "its owner's user_max" if kind == "user" else f"the {kind} {name}"
-        cure = "raise user_max" if kind == "user" else f"give the inner tasks another {kind}"
+        blocker = "its owner's user_max" if kind == "user" else f"the {kind} {name}"
+        fix = "raise user_max" if kind == "user" else f"give the inner tasks another {kind}"
         return (
-            f"a running task submitted it, and {cap} is full of tasks with unfinished tasks of their own. "
-            f"If they wait for those tasks, it is a deadlock: cancel one, or {cure}"
+            f"a running task submitted it, and {blocker} is full of tasks with unfinished tasks of their own. "
+            f"If they wait for those tasks, it is a deadlock: cancel one, or {fix}"
         )
-    where = short_list(deadlock.workers, NAMED_MAX)
+    worker_names = short_list(deadlock.workers, LISTED_NAMES_MAX)
     return (
         f"a running task submitted it, and everything it could use is held by tasks with unfinished tasks of their own "
-        f"({len(deadlock.parents)} on {where}). "
+        f"({len(deadlock.parents)} on {worker_names}). "
         "If they wait for those tasks, it is a deadlock: cancel one, or add slots"
     )
 
@@ -229,23 +238,31 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
     """Explain why a class's ready tasks are waiting. `position` is slow to compute, so it is set only for a `task`."""
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
-    no_files = f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
-    fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
+    no_files_text = (
+        f"cannot reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
+    )
+    fits = tuple(_worker_fit(worker, scheduling_class, no_files_text) for worker in workers)
     connected = [worker for worker in workers if worker.is_connected]
     queue = scheduler.task_cache.queue
     position = _queue_position(scheduler, task, scheduling_class, connected) if task is not None else None
-    able = [worker for worker in connected if worker.could_run(scheduling_class)]
-    if (why := _explain_no_worker(scheduling_class, connected, able, fits, no_files)) is not None:
-        return replace(why, position=position, fits=fits)
-    if queue.is_kept_back(scheduling_class):
+    capable = [worker for worker in connected if worker.could_run(scheduling_class)]
+    if (wait_reason := _explain_no_worker(scheduling_class, connected, capable, fits, no_files_text)) is not None:
+        return replace(wait_reason, position=position, fits=fits)
+    if queue.is_held_back(scheduling_class):
         text = "another scheduler is offline and may know that it has run, and on_lost is fail"
-        return WaitReason("MayHaveRun", text, position, queue.kept_until_utc, fits)
-    why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
-    if why.reason == "Resources" and (withheld := _withheld_gpus(connected, scheduling_class)):
-        why = replace(why, text=f"{why.text}; {withheld}")
-    if task is not None and scheduler.leader is not None and why.reason in ("Resources", "Reservation", "Share"):
-        return _with_holders(why, task, scheduling_class, able, scheduler.leader)
-    return why
+        return WaitReason("MayHaveRun", text, position, queue.held_until_utc, fits)
+    wait_reason = _explain_queued(
+        scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits
+    )
+    if wait_reason.reason == "Resources" and (excluded_gpus_text := _excluded_gpus_text(connected, scheduling_class)):
+        wait_reason = replace(wait_reason, text=f"{wait_reason.text}; {excluded_gpus_text}")
+    if (
+        task is not None
+        and scheduler.leader is not None
+        and wait_reason.reason in ("Resources", "Reservation", "Share")
+    ):
+        return _with_holders(wait_reason, task, scheduling_class, capable, scheduler.leader)
+    return wait_reason
 
 
 def _queue_position(
@@ -259,8 +276,8 @@ def _queue_position(
         # Tasks that no worker can run do not delay others. If no worker is connected, all tasks count.
         if connected and not any(worker.could_run(other) for worker in connected):
             return -1
-        if more := policy.priority(other) - policy.priority(scheduling_class):
-            return more
+        if priority_difference := policy.priority(other) - policy.priority(scheduling_class):
+            return priority_difference
         # With fair share, the tasks of other owners have no fixed place ahead of this task.
         return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0
 
@@ -270,83 +287,90 @@ def _queue_position(
 def _explain_no_worker(
     scheduling_class: SchedulingClass,
     connected: list[KnownWorker],
-    able: list[KnownWorker],
+    capable: list[KnownWorker],
     fits: tuple[WorkerFit, ...],
-    no_files: str,
+    no_files_text: str,
 ) -> WaitReason | None:
     """Explain why no worker would take such a task even when idle. Returns None if one would."""
     if not connected:
-        return WaitReason("NoMatchingNode", _none_connected(fits))
+        return WaitReason("NoMatchingNode", _none_connected_text(fits))
     of_type = [worker for worker in connected if scheduling_class.type in worker.types]
     if not of_type:
         if down := [worker.name for worker in connected if scheduling_class.type in worker.services]:
-            text = f"the service for {scheduling_class.type!r} accepts no connections on {short_list(down, NAMED_MAX)}"
+            text = (
+                f"the service for {scheduling_class.type!r} accepts no connections on "
+                f"{short_list(down, LISTED_NAMES_MAX)}"
+            )
             return WaitReason("NoHandler", text)
         hint = _suggest_type(scheduling_class.type, connected)
         return WaitReason("NoHandler", f"no connected worker has a handler for {scheduling_class.type!r}{hint}")
-    if not able:
-        if withheld := _withheld_gpus(connected, scheduling_class):
-            return WaitReason("Resources", f"it waits while {withheld}")
-        return WaitReason("NoMatchingNode", _no_able_worker_text(of_type, scheduling_class, no_files))
-    if any(worker.may_take for worker in able):
+    if not capable:
+        if excluded_gpus_text := _excluded_gpus_text(connected, scheduling_class):
+            return WaitReason("Resources", f"it waits while {excluded_gpus_text}")
+        return WaitReason("NoMatchingNode", _no_capable_worker_text(of_type, scheduling_class, no_files_text))
+    if any(worker.is_available for worker in capable):
         return None
-    if closed := [worker for worker in able if worker.offer.closed and worker.drain_reason is None]:
-        texts = [f"{worker.name} is {worker.offer.closed}" for worker in closed]
-        return WaitReason("WorkerClosed", short_list(texts, NAMED_MAX))
+    if unavailable := [worker for worker in capable if worker.offer.unavailable_reason and worker.drain_reason is None]:
+        texts = [f"{worker.name} is {worker.offer.unavailable_reason}" for worker in unavailable]
+        return WaitReason("WorkerClosed", short_list(texts, LISTED_NAMES_MAX))
     return WaitReason("NoMatchingNode", "every worker that could run it is drained")
 
 
 def _with_holders(
-    why: WaitReason, waiting: Task, wanted: SchedulingClass, able: list[KnownWorker], leader: Leader
+    wait_reason: WaitReason,
+    waiting: Task,
+    scheduling_class: SchedulingClass,
+    capable: list[KnownWorker],
+    leader: Leader,
 ) -> WaitReason:
     """Extend an explanation with the other users who hold the resource that the waiting task is most short of.
 
     Only users who have held it for at least a minute are listed. The text also says whether their tasks may be
     preempted.
     """
-    able = [worker for worker in able if worker.may_take]
-    resource = _scarcest_resource(wanted, able)
+    capable = [worker for worker in capable if worker.is_available]
+    resource = _scarcest_resource(scheduling_class, capable)
     amount_by_owner = Counter[str]()
     held_s: dict[str, float] = {}
     holding_tasks: list[Task] = []
     now_utc = leader.rules.now_utc
-    for worker in able:
-        for task in worker.at_work:
+    for worker in capable:
+        for task in worker.active_tasks:
             owner = task.spec.owner
             assert task.scheduling_class is not None
-            if owner == wanted.owner:
+            if owner == scheduling_class.owner:
                 continue
-            amounts = {**worker.amounts(task.scheduling_class), "slots": THOUSANDTHS_PER_UNIT}
+            amounts = {**worker.resource_amounts(task.scheduling_class), "slots": MILLI_PER_UNIT}
             if amount := amounts.get(resource):
                 amount_by_owner[owner] += amount
                 holding_tasks.append(task)
                 held_s[owner] = max(held_s.get(owner, 0.0), now_utc - task.record.attempts[-1].dispatched_utc)
     holder_texts = [
-        f"{owner} holds {_quantity(resource, amount)} (for {_rough_time(held_s[owner])})"
+        f"{owner} holds {_format_quantity(resource, amount)} (for {_format_rough_duration(held_s[owner])})"
         for owner, amount in amount_by_owner.most_common()
         if held_s[owner] >= 60
     ]
     if not holder_texts:
-        return why
-    text = f"{why.text}; {short_list(holder_texts, NAMED_MAX)}"
-    if not_yet := leader.preemption.why_not_yet(waiting, holding_tasks, now_utc):
-        text += f"; {not_yet}"
-    if why.reason == "Reservation" or why.position == 0:
+        return wait_reason
+    text = f"{wait_reason.text}; {short_list(holder_texts, LISTED_NAMES_MAX)}"
+    if preemption_note := leader.preemption.explain_delay(waiting, holding_tasks, now_utc):
+        text += f"; {preemption_note}"
+    if wait_reason.reason == "Reservation" or wait_reason.position == 0:
         text += "; this task is next"
-    return replace(why, text=text)
+    return replace(wait_reason, text=text)
 
 
-def _scarcest_resource(wanted: SchedulingClass, workers: list[KnownWorker]) -> str:
+def _scarcest_resource(scheduling_class: SchedulingClass, workers: list[KnownWorker]) -> str:
     """Return the resource that is short on the most workers. GPUs win a tie. "slots" if no resource is short."""
     shortages = Counter[str]()
     for worker in workers:
-        for name, amount in wanted.needs:
+        for name, amount in scheduling_class.needs:
             if worker.shortfall(name, amount):
                 shortages[name] += 1
     return max(shortages, key=lambda name: (shortages[name], name == "gpus"), default="slots")
 
 
-def _rough_time(seconds: float) -> str:
+def _format_rough_duration(seconds: float) -> str:
     """Format a duration of at least a minute, rounded down coarsely.
 
     The text must rarely change, because clients print each new version.
@@ -359,29 +383,29 @@ def _rough_time(seconds: float) -> str:
     return "over 1 min"
 
 
-def _no_able_worker_text(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+def _no_capable_worker_text(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files_text: str) -> str:
     """Explain why none of these workers could run such a task, using the worker that comes closest."""
-    own_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
+    user_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
 
     def is_forbidden(worker: KnownWorker) -> bool:
         """Whether a security rule or the firewall excludes this worker, as opposed to insufficient resources."""
-        return _why_unable(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
+        return _unable_reason(worker, scheduling_class, no_files_text) in (*REJECTION_REASONS.values(), no_files_text)
 
     def closeness(worker: KnownWorker) -> list[int]:
         """Return a sort key that is greater the closer this worker comes to being able to run the task."""
-        met = sum(matches(constraint, worker.offer.labels) for constraint in own_constraints)
+        met = sum(matches(constraint, worker.offer.labels) for constraint in user_constraints)
         amounts = [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
         return [met, is_forbidden(worker), *amounts]
 
     best = max(workers, key=closeness)
     verb = "may" if is_forbidden(best) else "could ever"
-    text = f"no connected worker {verb} run it: {best.name} {_why_unable(best, scheduling_class, no_files)}"
+    text = f"no connected worker {verb} run it: {best.name} {_unable_reason(best, scheduling_class, no_files_text)}"
     if scheduling_class.needs_gpus and not any(worker.offer.full_capacity.get("gpus") for worker in workers):
         text += ". If taskd has not found the GPUs of a machine, set [worker] gpus there"
     return text
 
 
-def _explain_turn(
+def _explain_queued(
     scheduler: Scheduler,
     scheduling_class: SchedulingClass,
     task: Task | None,
@@ -391,54 +415,55 @@ def _explain_turn(
     """Explain why a task is waiting although at least one worker is allowed to take it."""
     if text := _deadlock_text(scheduler, task):
         return WaitReason("Deadlock", text, fits=fits)
-    if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
-        return WaitReason(*_explain_cap(cap, scheduling_class, scheduler.registry), fits=fits)
-    able = [worker for worker in scheduler.registry if worker.is_connected and worker.could_run(scheduling_class)]
+    if (blocker := scheduler.registry.policy.blocking_limit(scheduling_class)) is not None:
+        return WaitReason(*_explain_blocker(blocker, scheduling_class, scheduler.registry), fits=fits)
+    capable = [worker for worker in scheduler.registry if worker.is_connected and worker.could_run(scheduling_class)]
     if scheduler.leader is not None and task is not None:
-        why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
-        if why is not None:
-            return why
-    if text := _fair_share_text(scheduler, scheduling_class, able):
+        wait_reason = _explain_rules(scheduler.leader.rules, task, capable, position, fits)
+        if wait_reason is not None:
+            return wait_reason
+    if text := _fair_share_text(scheduler, scheduling_class, capable):
         return WaitReason("Share", text, fits=fits)
     if position and any(fit.fits for fit in fits):
-        return WaitReason("Priority", _come_first(position), position, fits=fits)
+        return WaitReason("Priority", _tasks_ahead_text(position), position, fits=fits)
     if any(fit.fits for fit in fits):
         return WaitReason("Starting", "it will start shortly", position, fits=fits)
-    text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
+    text = "every worker that could run it is busy" + (f", and {_tasks_ahead_text(position)}" if position else "")
     return WaitReason("Resources", text, position, fits=fits)
 
 
-def _withheld_gpus(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
+def _excluded_gpus_text(workers: list[KnownWorker], scheduling_class: SchedulingClass) -> str:
     """List the workers whose GPUs would suit these tasks but are currently excluded, and why. Empty if none."""
     if not scheduling_class.needs_gpus and not scheduling_class.is_exclusive:
         return ""
-    places = [
-        f"{worker.offer.withheld_because} on {worker.name}"
+    descriptions = [
+        f"{worker.offer.excluded_reason} on {worker.name}"
         for worker in workers
-        if worker.offer.withheld_because and worker.could_run_later(scheduling_class)
+        if worker.offer.excluded_reason and worker.could_run_later(scheduling_class)
     ]
-    if not places:
+    if not descriptions:
         return ""
-    return f"GPUs are {short_list(places, NAMED_MAX)}"
+    return f"GPUs are {short_list(descriptions, LISTED_NAMES_MAX)}"
 
 
 def _explain_rules(
-    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
+    rules: PlacementRules, task: Task, capable: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
     """Explain a wait caused by a reservation for this task, or by a rule that excludes workers with capacity.
 
     Returns None if neither applies.
     """
-    rule_by_worker = _kept_away(rules, task, able)
+    rule_by_worker = _blocking_rules(rules, task, capable)
     reserved = rules.reservations.worker_for(task)
     fits = _fits_under_rules(fits, rule_by_worker, reserved)
     if reserved is not None and rules.reservations.by_worker[reserved].is_pinned:
-        owners = sorted({other.spec.owner for other in reserved.at_work if other.stopped_because})
+        owners = sorted({other.spec.owner for other in reserved.active_tasks if other.preemption_reason})
         text = (
-            f"it is next: tasks of {short_list(owners, NAMED_MAX) or 'others'} on {reserved.name} are being preempted"
+            f"it is next: tasks of {short_list(owners, LISTED_NAMES_MAX) or 'others'} on {reserved.name} are being "
+            "preempted"
         )
         return WaitReason("Preemption", text, position, fits=fits)
-    awaited_worker = rules.awaited_by(task)
+    awaited_worker = rules.awaited_worker(task)
     if awaited_worker is not None and awaited_worker not in rule_by_worker:
         text = f"it waits for {awaited_worker.name}, the only worker with the newest state of its directory"
         if not awaited_worker.is_connected:
@@ -446,8 +471,8 @@ def _explain_rules(
                 f". That worker is offline, and is awaited for up to {REBOOT_S_MAX / 60:g} minutes. "
                 f"To start from the last snapshot now: taskd node forget {shlex.quote(awaited_worker.name)}"
             )
-        elif awaited_worker not in able and awaited_worker.offer.withheld_because:
-            text += f". Its GPUs are {awaited_worker.offer.withheld_because}"
+        elif awaited_worker not in capable and awaited_worker.offer.excluded_reason:
+            text += f". Its GPUs are {awaited_worker.offer.excluded_reason}"
             text += f". If it goes offline, the task starts from its last snapshot after {REBOOT_S_MAX / 60:g} minutes"
         return WaitReason(PlacementRule.STATE.value, text, position, fits=fits)
     if full := [worker for worker, rule in rule_by_worker.items() if rule is PlacementRule.MEMORY]:
@@ -463,10 +488,14 @@ def _explain_rules(
     if not rule_by_worker:
         return None
     rule = next(iter(rule_by_worker.values()))
-    until_utc = avoids_since_utc(task) + avoids_for_s(task) if rule is PlacementRule.AVOIDANCE else None
+    until_utc = avoidance_start_utc(task) + avoidance_duration_s(task) if rule is PlacementRule.AVOIDANCE else None
     awaited = "the end of a pause" if rule is PlacementRule.BACKOFF else "another worker"
     return WaitReason(
-        rule.value, f"it waits for {awaited}: {'; '.join(_kept_away_texts(rule_by_worker))}", position, until_utc, fits
+        rule.value,
+        f"it waits for {awaited}: {'; '.join(_blocking_rule_texts(rule_by_worker))}",
+        position,
+        until_utc,
+        fits,
     )
 
 
@@ -474,58 +503,63 @@ def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
     """Adjust `fits` for the workers that a rule excludes, and for the worker reserved for the task."""
-    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in rule_by_worker.items()}
+    texts = {worker.node_id: _RULE_TEXTS[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
-    return tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+    return tuple(replace(fit, fits=False, reason=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
 
 
 def _deliveries_text(owner: str, workers: list[KnownWorker]) -> str:
     """Explain that a task is waiting for these workers to upload its owner's earlier results."""
-    own = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
-    if any(task.progress is not None and task.progress.is_store_full for task in own):
+    owner_deliveries = (task for worker in workers for task in worker.deliveries.values() if task.spec.owner == owner)
+    if any(task.progress is not None and task.progress.is_store_full for task in owner_deliveries):
         return (
             f"the file store does not have enough space for earlier results of {owner}: use taskd clean, "
             "or raise files_max"
         )
     return (
-        f"earlier results of {owner} are still being uploaded from {short_list([it.name for it in workers], NAMED_MAX)}"
+        f"earlier results of {owner} are still being uploaded from "
+        f"{short_list([it.name for it in workers], LISTED_NAMES_MAX)}"
     )
 
 
-def _memory_text(memory: MemoryNeeds, task: Task, full: list[KnownWorker]) -> str:
+def _memory_text(memory: MemoryEstimator, task: Task, full: list[KnownWorker]) -> str:
     """Explain that a task cannot use the free slots of the workers in `full`, because they are low on memory."""
     estimate = memory.estimate(task)
     size = f"{estimate / (1 << 30):,.1f} GiB"
     if task.needs_whole_machine:
         return "it was killed twice for lack of memory, and waits to run alone on the largest machine"
     if not estimate:
-        return f"other tasks need the memory of {short_list([worker.name for worker in full], NAMED_MAX)}"
-    if task.spec.entry is None or estimate == task.record.memory_bytes:
+        return f"other tasks need the memory of {short_list([worker.name for worker in full], LISTED_NAMES_MAX)}"
+    if task.spec.array_task is None or estimate == task.record.memory_bytes:
         return f"it was killed for lack of memory, and waits for {size}, or for a whole machine"
-    rooms = [f"{worker.name} has capacity for {len(worker.entries_of(task.spec.entry.array))}" for worker in full]
-    return f"tasks of this sweep need about {size}; {short_list(rooms, NAMED_MAX)}"
+    capacities = [
+        f"{worker.name} has capacity for {len(worker.array_tasks_of(task.spec.array_task.array))}" for worker in full
+    ]
+    return f"tasks of this sweep need about {size}; {short_list(capacities, LISTED_NAMES_MAX)}"
 
 
-def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
+def _blocking_rules(
+    rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]
+) -> dict[KnownWorker, PlacementRule]:
     """Map each worker that has capacity for a task, but is excluded by a placement rule, to that rule."""
     assert task.scheduling_class is not None
-    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.scheduling_class)]
-    return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
+    with_capacity = [worker for worker in workers if worker.is_available and worker.could_start(task.scheduling_class)]
+    return {worker: rule for worker in with_capacity if (rule := rules.blocking_rule(task, worker)) is not None}
 
 
-def _kept_away_texts(against: dict[KnownWorker, PlacementRule]) -> list[str]:
-    return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
+def _blocking_rule_texts(rule_by_worker: dict[KnownWorker, PlacementRule]) -> list[str]:
+    return [f"{worker.name} {_RULE_TEXTS[rule]}" for worker, rule in rule_by_worker.items()][:LISTED_NAMES_MAX]
 
 
-def _explain_cap(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
+def _explain_blocker(blocker: Blocker, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
     """Return the reason code and message for a queue or limit that blocks these tasks."""
-    kind, name = cap
+    kind, name = blocker
     if kind == "user":
         policy = registry.policy
-        if resource := policy.beyond_user_max(scheduling_class, even_alone=True):
-            return "UserMax", f"it cannot start until this limit is raised: {policy.user_max_text(resource)}"
-        return "UserMax", policy.user_max_text(policy.beyond_user_max(scheduling_class))
+        if resource := policy.exceeded_user_max(scheduling_class, ignore_held=True):
+            return "UserMax", f"it cannot start until this limit is raised: {policy.describe_user_max(resource)}"
+        return "UserMax", policy.describe_user_max(policy.exceeded_user_max(scheduling_class))
     if kind == "rate":
         rate = registry.policy.queues[name].rate
         return "QueueRate", f"its queue {name} starts one task every {1 / (rate or 1):.3g} s"
@@ -555,71 +589,79 @@ def _limit_text(name: str, scheduling_class: SchedulingClass, registry: WorkerRe
     return f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {main_owner}'s"
 
 
-def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
+def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, capable: list[KnownWorker]) -> str:
     """List the owners who may go first because their share is no larger than this owner's. Empty if none."""
     policy = scheduler.registry.policy
     if not policy.is_fair:
         return ""
     scheduler.registry.count_totals()
-    own = policy.share(scheduling_class.owner)
+    owner_share = policy.share(scheduling_class.owner)
     priority = policy.priority(scheduling_class)
     rivals: dict[str, float] = {}  # the share of each owner who waits for the same workers
-    for other in scheduler.task_cache.queue.waiting():
+    for other in scheduler.task_cache.queue.waiting_counts():
         if other.owner == scheduling_class.owner or policy.priority(other) != priority:
             continue
-        may_start = policy.stopped_by(other) is None
-        if may_start and any(worker.could_run(other) for worker in able):
+        may_start = policy.blocking_limit(other) is None
+        if may_start and any(worker.could_run(other) for worker in capable):
             rivals[other.owner] = policy.share(other.owner)
-    least = sorted((share, owner) for owner, share in rivals.items() if share <= own)[:NAMED_MAX]
-    if not least:
+    smaller_shares = sorted((share, owner) for owner, share in rivals.items() if share <= owner_share)[
+        :LISTED_NAMES_MAX
+    ]
+    if not smaller_shares:
         return ""
-    shares = ", ".join(f"{owner} {share:.0%}" for share, owner in least)
+    shares = ", ".join(f"{owner} {share:.0%}" for share, owner in smaller_shares)
     owner = scheduling_class.owner
     return (
-        f"the next free slot goes to the user with the smallest share: {owner} has {own:.0%} of the cluster, {shares}"
+        f"the next free slot goes to the user with the smallest share: {owner} has {owner_share:.0%} of the cluster, "
+        f"{shares}"
     )
 
 
-def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+def _worker_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
     """Check whether such a task fits this worker now, and whether it would run there as its owner."""
     offer = worker.offer
     runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
-    fit = _capacity_fit(worker, scheduling_class, no_files)
-    return fit if offer == NOTHING_OFFERED else replace(fit, runs_as_owner=runs_as_owner)
+    fit = _capacity_fit(worker, scheduling_class, no_files_text)
+    return fit if offer == EMPTY_OFFER else replace(fit, runs_as_owner=runs_as_owner)
 
 
-def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
+def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
     """Check whether this worker could start such a task now, or ever, with a human-readable reason."""
     offer = worker.offer
-    why_unable = _why_unable(worker, scheduling_class, no_files)
+    unable_reason = _unable_reason(worker, scheduling_class, no_files_text)
     if not worker.is_connected:
-        could_ever_fit = None if offer == NOTHING_OFFERED else not why_unable
-        why = "is not connected" + (f", and {why_unable}" if could_ever_fit is False else "")
-        return WorkerFit(worker.node_id, worker.name, fits=False, ever=could_ever_fit, why=why, is_connected=False)
-    if why_unable:
-        why = why_unable
+        could_ever_fit = None if offer == EMPTY_OFFER else not unable_reason
+        reason = "is not connected" + (f", and {unable_reason}" if could_ever_fit is False else "")
+        return WorkerFit(
+            worker.node_id, worker.name, fits=False, ever=could_ever_fit, reason=reason, is_connected=False
+        )
+    if unable_reason:
+        reason = unable_reason
     elif worker.drain_reason is not None:
-        why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
-    elif offer.closed:
-        why = f"is {offer.closed}"
+        reason = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
+    elif offer.unavailable_reason:
+        reason = f"is {offer.unavailable_reason}"
     elif not worker.could_run(scheduling_class):  # The worker is missing only the excluded GPUs.
-        why = f"has {_amount('gpus', offer.withheld_gpus + offer.draining_gpus)} of its GPUs {offer.withheld_because}"
+        reason = (
+            f"has {_format_amount('gpus', offer.excluded_gpus + offer.draining_gpus)} of its GPUs "
+            f"{offer.excluded_reason}"
+        )
     elif scheduling_class.is_notify:
         if worker.could_start(scheduling_class):
-            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has capacity")
-        why = f"is already sending {worker.notifying} messages"
+            return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, reason="has capacity")
+        reason = f"is already sending {worker.notify_count} messages"
     elif (service := worker.saturated_service(scheduling_class.type)) is not None:
-        why = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
+        reason = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
     elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
-        why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
+        reason = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
-        why = _scarce_resources(worker, scheduling_class)
+        reason = _scarce_resources_text(worker, scheduling_class)
     else:
-        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, why="has capacity")
-    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not why_unable, why=why)
+        return WorkerFit(worker.node_id, worker.name, fits=True, ever=True, reason="has capacity")
+    return WorkerFit(worker.node_id, worker.name, fits=False, ever=not unable_reason, reason=reason)
 
 
-def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
+def _scarce_resources_text(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
     """Describe the free amount of each resource that the worker has too little of for such a task."""
 
     def free(name: str) -> int:
@@ -630,7 +672,7 @@ def _scarce_resources(worker: KnownWorker, scheduling_class: SchedulingClass) ->
         return fragmented
     if not scarce:
         scarce = ["cpus"]  # A task that requests no CPUs takes one slot's share of them.
-    return ", ".join(f"has {_quantity(name, max(0, free(name)))} free" for name in scarce)
+    return ", ".join(f"has {_format_quantity(name, max(0, free(name)))} free" for name in scarce)
 
 
 def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) -> str:
@@ -645,12 +687,12 @@ def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) 
         if idle:
             detail = f"only {idle} whole {device}{'s' if idle > 1 else ''}"
         else:
-            detail = f"at most {_amount(name, WHOLE_DEVICE - min([WHOLE_DEVICE, *loads]))} on one {device}"
-        return f"has {_quantity(name, free)} free in total, but {detail}"
+            detail = f"at most {_format_amount(name, WHOLE_DEVICE - min([WHOLE_DEVICE, *loads]))} on one {device}"
+        return f"has {_format_quantity(name, free)} free in total, but {detail}"
     return ""
 
 
-def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
+def _unable_reason(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> str:
     """Explain why the worker could not run such a task even when idle. Empty if it could.
 
     This mirrors the rules of `KnownWorker.could_run`, most helpful first. Excluded GPUs count as present.
@@ -659,18 +701,21 @@ def _why_unable(worker: KnownWorker, scheduling_class: SchedulingClass, no_files
     if scheduling_class.type not in worker.types:
         return f"does not run type {scheduling_class.type!r}"
     if unmet := [constraint for constraint in scheduling_class.constraints if not matches(constraint, offer.labels)]:
-        return no_files if _HAS_FILES in unmet else _unmet_text(unmet, offer.labels)
+        return no_files_text if _HAS_FILES in unmet else _unmet_text(unmet, offer.labels)
     capacity = offer.full_capacity
-    if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
+    if insufficient := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
-            f"has {_quantity(name, capacity.get(name, 0))} (the task needs {_amount(name, amount)})"
-            for name, amount in short
+            f"has {_format_quantity(name, capacity.get(name, 0))} (the task needs {_format_amount(name, amount)})"
+            for name, amount in insufficient
         )
     if scheduling_class.is_exclusive and worker.is_too_large_for(scheduling_class):
         return "has more CPUs or GPUs than one user may hold (user_max)"
-    if not offer.slots and not offer.closed:
+    if not offer.slots and not offer.unavailable_reason:
         return "has no slots"
-    return next((why for kind, why in WHY.items() if kind & worker.refused_kinds & scheduling_class.kinds), "")
+    return next(
+        (reason for kind, reason in REJECTION_REASONS.items() if kind & worker.rejected_kinds & scheduling_class.kinds),
+        "",
+    )
 
 
 def _explain_running(task: Task, worker: str) -> WaitReason:
@@ -696,37 +741,37 @@ def _unmet_text(unmet: list[Constraint], labels: dict[str, str]) -> str:
     return "does not meet: " + ", ".join(constraint.text for constraint in unmet)
 
 
-def _none_connected(fits: tuple[WorkerFit, ...]) -> str:
+def _none_connected_text(fits: tuple[WorkerFit, ...]) -> str:
     """Explain that no worker is connected, listing the disconnected workers that could run the task."""
-    able = [fit.name for fit in fits if fit.ever]
-    return "no worker is connected" + (f"; {', '.join(able[:NAMED_MAX])} could run it" if able else "")
+    capable = [fit.name for fit in fits if fit.ever]
+    return "no worker is connected" + (f"; {', '.join(capable[:LISTED_NAMES_MAX])} could run it" if capable else "")
 
 
-def _come_first(position: int) -> str:
+def _tasks_ahead_text(position: int) -> str:
     return "1 task comes first" if position == 1 else f"{position} tasks come first"
 
 
-def _quantity(name: str, thousandths: int) -> str:
+def _format_quantity(name: str, milli_units: int) -> str:
     """Format a resource amount with its noun, such as "no GPU", "2 CPUs" or "4.0 GiB of memory"."""
     noun = {"cpus": "CPU", "gpus": "GPU", "slots": "slot"}.get(name)
-    if not thousandths:
+    if not milli_units:
         return f"no {noun or name}"
-    amount = _amount(name, thousandths)
+    amount = _format_amount(name, milli_units)
     if noun is None:
         return f"{amount} of {name}"
-    return f"{amount} {noun}" if thousandths == THOUSANDTHS_PER_UNIT else f"{amount} {noun}s"
+    return f"{amount} {noun}" if milli_units == MILLI_PER_UNIT else f"{amount} {noun}s"
 
 
-def _amount(name: str, thousandths: int) -> str:
+def _format_amount(name: str, milli_units: int) -> str:
     """Format a resource amount, such as "2" or "4.0 GiB"."""
-    units = thousandths / THOUSANDTHS_PER_UNIT
+    units = milli_units / MILLI_PER_UNIT
     return f"{round(units / (1 << 30), 2):,} GiB" if name == "memory" else f"{units:g}"
 
 
-def _suggest_type(wanted: str, workers: list[KnownWorker]) -> str:
+def _suggest_type(requested_type: str, workers: list[KnownWorker]) -> str:
     """Suggest the offered types that differ only in their module, or else the most similar type."""
     offered = sorted({type for worker in workers for type in worker.types})
-    _, _, function = wanted.rpartition(".")
+    _, _, function = requested_type.rpartition(".")
     in_other_modules = [type for type in offered if type.split(".")[-1] == function]
-    close = in_other_modules or get_close_matches(wanted, offered, n=1)
-    return f"; did you mean {' or '.join(map(repr, close[:NAMED_MAX]))}?" if close else ""
+    suggestions = in_other_modules or get_close_matches(requested_type, offered, n=1)
+    return f"; did you mean {' or '.join(map(repr, suggestions[:LISTED_NAMES_MAX]))}?" if suggestions else ""

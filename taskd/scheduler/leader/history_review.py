@@ -12,19 +12,19 @@ from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 
-from taskd.core.effects import ReadNotable
-from taskd.core.events import NotableRead
+from taskd.core.effects import ReadRetained
+from taskd.core.events import RetainedRead
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.history import HAS_FILES, ORDINARY, WITHOUT_FILES, NotableRow
+from taskd.core.tasks.history import HAS_FILES, NOT_RETAINED, WITHOUT_FILES, RetainedRow
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.disk.version_vector import VersionVector
 from taskd.scheduler.leader.retention import Retention
-from taskd.scheduler.leader.sweep_reads import count_entries, read_arrays
+from taskd.scheduler.leader.sweep_reads import count_array_tasks, read_arrays
 
-ROWS_AT_ONCE = 200  # maximum number of full rows read per step
+BATCH_ROWS = 200  # maximum number of full rows read per step
 
 
 class HistoryReview:
@@ -39,27 +39,27 @@ class HistoryReview:
         self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # newer tasks are always kept
         self._expired_before_utc = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
-        self._marks_left = deque((HAS_FILES, WITHOUT_FILES))
+        self._remaining_marks = deque((HAS_FILES, WITHOUT_FILES))
         self._cursor = b""  # start of the next page for `_remaining_marks[0]`
-        self._kept_rows = Counter[str]()  # by owner
-        self._judged_arrays: set[bytes] = set()
+        self._retained_rows = Counter[str]()  # by owner
+        self._checked_arrays: set[bytes] = set()
         # Tasks and sweeps to unmark. Each item maps row IDs to the commit ID that was checked.
         self._to_unmark = deque[dict[bytes, CommitId]]()
 
     @property
-    def is_over(self) -> bool:
-        return not self._marks_left and not self._to_unmark
+    def is_done(self) -> bool:
+        return not self._remaining_marks and not self._to_unmark
 
     def step(self, then: Callable[[float], None], now: float) -> None:
         """Unmark a batch of tasks or, if none are queued, check the next page. Then call `then`."""
         if self._to_unmark:
-            self._unmark_some(then, now)
+            self._unmark_batch(then, now)
             return
         before = self._cursor
-        notability = self._marks_left[0]
-        self._context.read(lambda call: ReadNotable(call, notability, before), partial(self._on_page, then))
+        notability = self._remaining_marks[0]
+        self._context.read(lambda call: ReadRetained(call, notability, before), partial(self._on_page, then))
 
-    def _on_page(self, then: Callable[[float], None], page: NotableRead, now: float) -> None:
+    def _on_page(self, then: Callable[[float], None], page: RetainedRead, now: float) -> None:
         """Queue the tasks and sweeps in `page` that should lose their retention mark, then call `then`.
 
         Sweeps need additional reads, so the page is truncated after BATCH_ROWS arrays.
@@ -67,45 +67,45 @@ class HistoryReview:
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
         self._cursor = page.before or b""
-        if len(array_ids) > ROWS_AT_ONCE:
-            del array_ids[ROWS_AT_ONCE:]
+        if len(array_ids) > BATCH_ROWS:
+            del array_ids[BATCH_ROWS:]
             rows = [row for row in rows if row.id >= array_ids[-1]]
             self._cursor = array_ids[-1]
         elif page.before is None:
-            self._marks_left.popleft()
+            self._remaining_marks.popleft()
 
         def on_arrays(arrays: dict[bytes, TaskRow], now: float) -> None:
-            count_entries(self._context, arrays.values(), partial(judge, arrays), now)
+            count_array_tasks(self._context, arrays.values(), partial(check_page, arrays), now)
 
-        def judge(arrays: dict[bytes, TaskRow], entry_counts: dict[bytes, int], now: float) -> None:
+        def check_page(arrays: dict[bytes, TaskRow], task_counts: dict[bytes, int], now: float) -> None:
             for row in rows:
                 if not is_array(row.id):
-                    self._judge_task(row)
-                elif row.id in arrays and row.id not in self._judged_arrays:
-                    self._judge_sweep(Sweep(row.id, arrays), entry_counts)
+                    self._check_task(row)
+                elif row.id in arrays and row.id not in self._checked_arrays:
+                    self._check_sweep(Sweep(row.id, arrays), task_counts)
             then(now)
 
         read_arrays(self._context, array_ids, on_arrays, now)
 
-    def _judge_task(self, row: NotableRow) -> None:
+    def _check_task(self, row: RetainedRow) -> None:
         """Queue a task for unmarking if it has expired or exceeds its owner's quota."""
         if self._is_expired(row) or not self._charge_quota(row.owner, 1):
             self._to_unmark.append({row.id: row.commit_id})
 
-    def _judge_sweep(self, sweep: Sweep, entry_counts: dict[bytes, int]) -> None:
+    def _check_sweep(self, sweep: Sweep, task_counts: dict[bytes, int]) -> None:
         """Queue all arrays of a sweep for unmarking if all have expired, or if the sweep exceeds its owner's quota.
 
         A sweep with an unfinished or recently finished array is left alone.
         """
-        arrays = [part.row for part in sweep.parts]
-        self._judged_arrays.update(row.id for row in arrays)
+        arrays = [part.row for part in sweep.arrays]
+        self._checked_arrays.update(row.id for row in arrays)
         if not all(0 < row.finished_s < self._counted_before_utc for row in arrays):
             return
-        row_count = sum(1 + entry_counts[row.id] for row in arrays)
+        row_count = sum(1 + task_counts[row.id] for row in arrays)
         if all(map(self._is_expired, arrays)) or not self._charge_quota(arrays[0].owner, row_count):
             self._to_unmark.append({row.id: row.commit_id for row in arrays})
 
-    def _is_expired(self, row: NotableRow | TaskRow) -> bool:
+    def _is_expired(self, row: RetainedRow | TaskRow) -> bool:
         """Whether a task is too old to retain, by both wall-clock time and accumulated leader uptime."""
         return row.finished_s < self._expired_before_utc and self._expired_commits.covers(row.commit_id)
 
@@ -114,17 +114,17 @@ class HistoryReview:
 
         Rows that do not fit are not charged, so an oversized sweep does not displace older tasks.
         """
-        if self._kept_rows[owner] + row_count > self._context.settings.history_rows_max:
+        if self._retained_rows[owner] + row_count > self._context.settings.history_rows_max:
             return False
-        self._kept_rows[owner] += row_count
+        self._retained_rows[owner] += row_count
         return True
 
-    def _unmark_some(self, then: Callable[[float], None], now: float) -> None:
+    def _unmark_batch(self, then: Callable[[float], None], now: float) -> None:
         """Remove the retention mark from the next batch of queued tasks and sweeps, then call `then`.
 
         Any that changed after being checked are left for the next review.
         """
-        groups = [self._to_unmark.popleft() for _ in range(min(ROWS_AT_ONCE, len(self._to_unmark)))]
+        groups = [self._to_unmark.popleft() for _ in range(min(BATCH_ROWS, len(self._to_unmark)))]
 
         def unmark(rows: dict[bytes, TaskRow], now: float) -> None:
             for group in groups:
@@ -132,7 +132,7 @@ class HistoryReview:
                 if is_unchanged and not self._is_merging():
                     for task_id in group:
                         task = Task.from_row(rows[task_id])
-                        task.notability = ORDINARY
+                        task.notability = NOT_RETAINED
                         self._context.outbox.amend(task)
             then(now)
 

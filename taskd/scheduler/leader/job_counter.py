@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.events import NewTask
-from taskd.core.tasks.arrays import count_of
-from taskd.core.tasks.job_numbers import COUNTER, SLURM_JOB, job_number
+from taskd.core.tasks.arrays import array_size
+from taskd.core.tasks.job_numbers import JOB_COUNTER_NAME, SLURM_JOB, job_number
 from taskd.core.tasks.spec import encode
 from taskd.scheduler.context import SchedulerContext
 
@@ -18,9 +18,9 @@ def with_job_number(new: NewTask, common: SchedulerContext, now_utc: float) -> N
     """
     if new.spec.software != SLURM_JOB:
         return new
-    count = int(common.metadata.watermark("", COUNTER))
-    entry_count = count_of(new.spec.array) if new.spec.array is not None else 0
-    common.metadata.raise_watermark("", COUNTER, float(count + 1 + entry_count), now_utc)
+    count = int(common.metadata.watermark("", JOB_COUNTER_NAME))
+    array_task_count = array_size(new.spec.array) if new.spec.array is not None else 0
+    common.metadata.raise_watermark("", JOB_COUNTER_NAME, float(count + 1 + array_task_count), now_utc)
     spec = replace(new.spec, job_number=job_number(count, _scheduler_index(common)))
     return NewTask(new.id, spec, encode(spec))
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from taskd.core.effects import Forged
+from taskd.core.effects import ReportForgery
 from taskd.core.tasks.spec import Outcome
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Cancel, Finished, TaskRow
@@ -53,34 +53,34 @@ class LateResults:
         self._to_acknowledge = acknowledged
         self._on_finished = on_finished
 
-    def process(self, sender: int, late: list[AttemptEnded], now: float) -> None:
+    def process(self, sender: int, results: list[AttemptEnded], now: float) -> None:
         """Process late results and acknowledge those whose commit is known, possibly after a disk read.
 
         A result with an invalid signature is ignored but not acknowledged, because another scheduler may know an older
         secret.
         """
-        genuine = set(self._context.common.signer.verified_keys(dict.fromkeys(ended.key for ended in late)))
-        if forged := [ended.key for ended in late if ended.key not in genuine]:
-            self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
+        verified = set(self._context.common.signer.verified_keys(dict.fromkeys(result.key for result in results)))
+        if forged := [result.key for result in results if result.key not in verified]:
+            self._outbox.after_durable(ReportForgery(sender, "Finished", forged[0], len(forged)))
         has_all_commits = self._standbys.has_all_commits(now)
         # For each result whose task is not in memory: whether we know the commit that created the attempt.
         not_in_memory: dict[AttemptEnded, bool] = {}
-        for ended in [ended for ended in late if ended.key in genuine]:
-            key = ended.key
+        for result in [result for result in results if result.key in verified]:
+            key = result.key
             task = self._lifecycle.tasks.get(key.task_id)
             is_commit_known = self._outbox.version_vector.covers(key.commit_id) or has_all_commits
             if task is None:
-                not_in_memory[ended] = is_commit_known
-            elif ended.outcome == Outcome.OK:
+                not_in_memory[result] = is_commit_known
+            elif result.outcome == Outcome.OK:
                 if task.key is not None:
                     self._cancel_open_attempt(task, task.key)
-                self._lifecycle.on_late_success(task, ended, sender, self._context.utc(now))
+                self._lifecycle.on_late_success(task, result, sender, self._context.utc(now))
                 self._acknowledge(sender, key)
             elif is_commit_known:
-                self._lifecycle.record_late_result(task, ended, sender)
+                self._lifecycle.record_late_result(task, result, sender)
                 self._acknowledge(sender, key)
         if not_in_memory:
-            self._look_up(sender, not_in_memory, now)
+            self._load_and_process(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
         """Queue the acknowledgment of a late result, and stop tracking its attempt as foreign."""
@@ -94,33 +94,33 @@ class LateResults:
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:
-            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_given_up=True))
+            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,), is_abandoned=True))
 
-    def _look_up(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
+    def _load_and_process(self, sender: int, not_in_memory: dict[AttemptEnded, bool], now: float) -> None:
         """Read the tasks for these results from disk, then process the results."""
-        ids = sorted({ended.key.task_id for ended in not_in_memory})
+        ids = sorted({result.key.task_id for result in not_in_memory})
 
-        def found(rows: dict[bytes, TaskRow], now: float) -> None:
+        def on_loaded(rows: dict[bytes, TaskRow], now: float) -> None:
             """Record the results of finished tasks, and reprocess those whose tasks are now in memory."""
-            ended_tasks: dict[bytes, Task] = {}
+            finished_tasks: dict[bytes, Task] = {}
             loaded: list[AttemptEnded] = []
-            for ended, is_known in not_in_memory.items():
-                task_id = ended.key.task_id
+            for result, is_known in not_in_memory.items():
+                task_id = result.key.task_id
                 row = rows.get(task_id)
                 if task_id in self._lifecycle.tasks:
-                    loaded.append(ended)
+                    loaded.append(result)
                     continue
                 # Schedulers may join or leave during the read, so the commit must be known both before and after.
-                is_covered = self._outbox.version_vector.covers(ended.key.commit_id)
-                is_known_still = is_covered or self._standbys.has_all_commits(now)
-                if not (is_known and is_known_still):
+                is_covered = self._outbox.version_vector.covers(result.key.commit_id)
+                is_still_known = is_covered or self._standbys.has_all_commits(now)
+                if not (is_known and is_still_known):
                     continue  # The worker will send the result again.
                 # A task that is purged, or is about to be, has no record to update.
                 if row is not None and not self._retention.may_be_purged(row):
-                    task = ended_tasks.setdefault(task_id, Task.from_row(row))
-                    self._lifecycle.record_late_result(task, ended, sender)
-                self._acknowledge(sender, ended.key)
+                    task = finished_tasks.setdefault(task_id, Task.from_row(row))
+                    self._lifecycle.record_late_result(task, result, sender)
+                self._acknowledge(sender, result.key)
             if loaded:
                 self._on_finished(sender, Finished(tuple(loaded)), now)
 
-        self._ensure_loaded(ids, found, now)
+        self._ensure_loaded(ids, on_loaded, now)

@@ -20,7 +20,7 @@ from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import AnnounceNode, Log, Reply
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.bounds import bounded_end, check_spec_size
+from taskd.core.tasks.size_limits import check_spec_size, sanitize_attempt_ended
 from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, InvalidRequest, NoLeader, NotFound, TooLarge
@@ -38,8 +38,8 @@ from taskd.scheduler.leader.failing_workers import FailingWorkers
 from taskd.scheduler.leader.job_counter import with_job_number
 from taskd.scheduler.leader.late_results import LateResults
 from taskd.scheduler.leader.lifecycle import TaskLifecycle
-from taskd.scheduler.leader.missing_inputs import judge_missing_inputs
-from taskd.scheduler.leader.outages import OUTAGE_SPREAD_S, take_expected_with
+from taskd.scheduler.leader.missing_inputs import classify_missing_inputs
+from taskd.scheduler.leader.outages import OUTAGE_SPREAD_S, take_outage_peers
 from taskd.scheduler.leader.placement_rules import PlacementRules
 from taskd.scheduler.leader.policy import SchedulingPolicy
 from taskd.scheduler.leader.preemption import Preemption
@@ -77,7 +77,7 @@ class Leader:
         self.lifecycle = TaskLifecycle(context, self.task_cache)
         self.rules = PlacementRules(self.task_cache, self.registry)
         self.call_history = CallHistory(self.registry)
-        self.is_handing_out = False  # whether dispatch was allowed in the last iteration
+        self.is_dispatching = False  # whether dispatch was allowed in the last iteration
         self.admission = Admission(context, self.task_cache.counts)
         self._node = context.common.node
         self._connected = context.common.connected
@@ -91,7 +91,7 @@ class Leader:
         # Result processing.
         self._retention = Retention(context)
         self.failing_workers = FailingWorkers(self.rules.breakers, self.registry)
-        self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._room_for_entries, self._cancel)
+        self.arrays = Arrays(context, self.lifecycle, self.failing_workers, self._array_task_capacity, self._cancel)
         # Attempts to acknowledge at the end of this iteration, by worker.
         self._to_acknowledge: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
         self._late_results = LateResults(
@@ -119,7 +119,7 @@ class Leader:
         self._purger = Purger(
             self.context, self._retention, self._is_in_use, lambda: self.merger.is_busy, self.standbys.has_all_commits
         )
-        self._being_retried: dict[int, set[bytes]] = {}  # tasks whose rows are being read for a retry
+        self._retried_ids_by_call: dict[int, set[bytes]] = {}  # tasks whose rows are being read for a retry
         # When each disconnected worker's open attempts are declared lost.
         self._grace_deadlines: Deadlines[int] = Deadlines()
         # The extended deadline for long-running attempts.
@@ -128,7 +128,7 @@ class Leader:
         self._calls_awaiting_read: dict[int, None] = {}  # client calls waiting for a disk read
 
     @property
-    def awaits_workers(self) -> bool:
+    def is_awaiting_workers(self) -> bool:
         """Whether placement is paused until a worker registers, which happens briefly at the start of a term."""
         return bool(self._awaited_workers)
 
@@ -140,13 +140,13 @@ class Leader:
         The callback receives all rows that were read, including those of finished tasks.
         """
 
-        def found(rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        def on_read(rows: dict[bytes, msg.TaskRow], now: float) -> None:
             for row in rows.values():
                 self.task_cache.load_back(row)
-            self.arrays.write_absent((task_id for task_id in ids if task_id not in rows), now)
+            self.arrays.materialize_missing((task_id for task_id in ids if task_id not in rows), now)
             then(rows, now)
 
-        self.context.read_rows(ids, found, now, but=self.lifecycle.tasks)
+        self.context.read_rows(ids, on_read, now, exclude=self.lifecycle.tasks)
 
     # -- Start and end of a term ---------------------------------------------------------------------------------------
 
@@ -158,20 +158,20 @@ class Leader:
         for dependent in backlog.dependents:
             self.dependencies.register(dependent.id, dependent.state, dependent.after)
 
-    def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
+    def start(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         """Start leading, once the backlog is loaded.
 
         `others` are the connected schedulers. For `is_behind`, see at_most_once.py.
         """
-        self._remember_schedulers(now)
+        self._record_scheduler_sync(now)
         self.worker_expiry.drop_former_workers([self.context.common.node, *others])
         for node in others:
             if not self._nodes.is_scheduler(node.node_id):
                 self._nodes.write_scheduler(node, self.context.utc(now))
         if others:
-            self.standbys.expect([node.node_id for node in others], now)
-        elif self.standbys.away(now):
-            self.standbys.expect_nobody(now)
+            self.standbys.expect_standbys([node.node_id for node in others], now)
+        elif self.standbys.unsynced_schedulers(now):
+            self.standbys.expect_no_standbys(now)
         self._at_most_once.begin(now + self.context.settings.restart_grace_s, is_behind=is_behind)
         for worker in self.registry:
             worker.lost_at = now
@@ -180,7 +180,7 @@ class Leader:
         for node_id, node in self._connected.items():
             if "worker" in node.roles:
                 self._pause_placement_for(node_id, now)
-        self._retention.begin(now)
+        self._retention.start(now)
         self.call_history.started_at = now
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._timers.set("review", now + REVIEW_S)
@@ -189,9 +189,9 @@ class Leader:
     def close(self) -> None:
         """Step down in favor of another leader. Reads still in flight are ignored."""
         self.context.is_over = True
-        self.standbys.answer_waiting_calls(is_closing=True)
+        self.standbys.reply_to_waiting_calls(is_closing=True)
         for call in self._calls_awaiting_read:
-            self.outbox.at_once(Reply(call, NoLeader()))
+            self.outbox.emit_now(Reply(call, NoLeader()))
 
     def _pause_placement_for(self, node_id: int, now: float) -> None:
         """Pause placement until this worker has reported its attempts and their results."""
@@ -216,7 +216,7 @@ class Leader:
             return
         worker.on_disconnected(self.context.utc(now), has_stopped=event.is_orderly)
         worker.lost_at = now
-        self.worker_expiry.remember(worker, now)
+        self.worker_expiry.persist(worker, now)
         kind = "node.stopped" if event.is_orderly else "node.lost"
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason))
         if event.is_orderly:
@@ -234,7 +234,7 @@ class Leader:
         if self._long_task_deadlines.get(worker.node_id) is None:
             self._long_task_deadlines.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
-    def _is_worth_waiting(self, task: Task, now: float) -> bool:
+    def _has_extended_grace(self, task: Task, now: float) -> bool:
         """Whether this task gets the longer grace period while its worker is disconnected.
 
         Restarting a long-running task would waste its work, and a cancelled task gets no new attempt that could return
@@ -264,13 +264,13 @@ class Leader:
             self._register(sender, message, received_at, now)  # The worker never disconnected.
             return
 
-        def loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
+        def on_loaded(rows: dict[bytes, msg.TaskRow], now: float) -> None:
             newest = self._registering.get(sender)  # The worker may have left or reconnected during the read.
             if newest is not None and newest.adoptable == message.adoptable:
                 self._register(sender, self._registering.pop(sender), received_at, now)
 
         self._registering[sender] = message
-        self.ensure_loaded([command.key.task_id for command in message.adoptable], loaded, now)
+        self.ensure_loaded([command.key.task_id for command in message.adoptable], on_loaded, now)
         if sender in self._registering:
             self._pause_placement_for(sender, now)
 
@@ -291,12 +291,12 @@ class Leader:
         worker.set_held_devices(message.devices)
         self._grace_deadlines.clear(sender)
         self._long_task_deadlines.clear(sender)
-        self.worker_expiry.remember(worker, now)
+        self.worker_expiry.persist(worker, now)
         self.outbox.send(sender, msg.Registered(term))
         if message.unacknowledged:
             # The results will follow immediately. Do not redispatch their tasks until they arrive.
             self._pause_placement_for(sender, now)
-        for other in take_expected_with(worker, self.registry):
+        for other in take_outage_peers(worker, self.registry):
             self._awaited_workers[other.node_id] = None
             self._timers.set("await", now + OUTAGE_SPREAD_S)
         held = set(message.held)
@@ -320,7 +320,7 @@ class Leader:
             self._pause_placement_for(sender, now)
             self.ensure_loaded(foreign_task_ids, partial(self._reconcile_again, worker), now)
         if worker.drain_reason is not None:
-            self._dispatch.recall(worker, worker.not_begun)
+            self._dispatch.recall(worker, worker.unstarted_tasks)
         self._log("info", "worker registered", worker=worker.name, node=sender, slots=message.offer.slots)
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
@@ -402,28 +402,30 @@ class Leader:
         acknowledged = self._to_acknowledge[sender]
         late: list[msg.AttemptEnded] = []
         calls: list[tuple[Task, msg.AttemptEnded]] = []
-        for ended in map(bounded_end, message.attempts):
+        for result in map(sanitize_attempt_ended, message.attempts):
             if worker.commands or worker.pending_results:
-                worker.commands.pop(ended.key, None)
-                worker.pending_results.discard(ended.key)
-            task = self.lifecycle.task_of_open_attempt(ended.key)
+                worker.commands.pop(result.key, None)
+                worker.pending_results.discard(result.key)
+            task = self.lifecycle.task_of_open_attempt(result.key)
             if task is None:
-                late.append(ended)
+                late.append(result)
                 continue
             # This is normally the sender, unless the worker reconnected under a different node ID.
             self.registry.get_or_add(task.record.attempts[-1].worker).release(task)
-            judged = self.rules.memory.on_ended(task, worker, ended, now_utc) if task.spec.type == "command" else ended
-            if judged.outcome == _SPAWN_FAILED:
-                judged = judge_missing_inputs(task, judged, self.context, self.standbys, now)
-            judged = self.rules.returns.on_ended(task, judged, now, now_utc)
-            self.lifecycle.on_ended(task, judged, now_utc)
+            classified = (
+                self.rules.memory.on_ended(task, worker, result, now_utc) if task.spec.type == "command" else result
+            )
+            if classified.outcome == _SPAWN_FAILED:
+                classified = classify_missing_inputs(task, classified, self.context, self.standbys, now)
+            classified = self.rules.rejections.on_ended(task, classified, now, now_utc)
+            self.lifecycle.on_ended(task, classified, now_utc)
             self.rules.on_ended(task, now)
             if task.spec.type not in BUILT_IN_TYPES:
-                calls.append((task, judged))
-            if ended.started_utc:
+                calls.append((task, classified))
+            if result.started_utc:
                 worker.advanced_utc = now_utc
-                worker.last_end_utc = max(worker.last_end_utc, ended.ended_utc)
-            acknowledged.append(ended.key)
+                worker.last_end_utc = max(worker.last_end_utc, result.ended_utc)
+            acknowledged.append(result.key)
         self.call_history.record(worker, calls, now)
         if late:
             self._late_results.process(sender, late, now)
@@ -447,23 +449,25 @@ class Leader:
         except (TooLarge, InvalidRequest) as error:
             self.outbox.after_durable(Reply(event.call, error))
             return
-        refusal = self.admission.admit(event, now)
-        if refusal is not None:
-            self.outbox.after_durable(Reply(event.call, refusal))
+        rejection = self.admission.admit(event, now)
+        if rejection is not None:
+            self.outbox.after_durable(Reply(event.call, rejection))
             return
         retried = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
         if retried:  # Read the original tasks first, so that they are linked to their retries in the same commit.
             self._calls_awaiting_read[event.call] = None
-            self._being_retried[event.call] = set(retried)
+            self._retried_ids_by_call[event.call] = set(retried)
             self.admission.reserve(event)
             ids = [*retried, *(new.id for new in event.tasks)]
-            self.context.read_rows(ids, partial(self._accept_retries, event), now, but=self.lifecycle.tasks)
+            self.context.read_rows(ids, partial(self._accept_retries, event), now, exclude=self.lifecycle.tasks)
         else:
             self._accept(event, now)
 
     def limits_in_use(self) -> set[str]:
         """Return the names of the limits used by queued or running tasks."""
-        waiting = {name for scheduling_class in self.lifecycle.queue.waiting() for name, _ in scheduling_class.limits}
+        waiting = {
+            name for scheduling_class in self.lifecycle.queue.waiting_counts() for name, _ in scheduling_class.limits
+        }
         return waiting | {name for kind, name in self.policy.in_use if kind == "limit"}
 
     def _accept_retries(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
@@ -472,12 +476,12 @@ class Leader:
         The submission is rejected if it retries an array that already has a different retry.
         """
         del self._calls_awaiting_read[event.call]
-        del self._being_retried[event.call]
+        del self._retried_ids_by_call[event.call]
         self.admission.release(event)
         for new in event.tasks:
-            old = self.lifecycle.tasks.get(new.spec.retry_of) or rows.get(new.spec.retry_of)
+            original = self.lifecycle.tasks.get(new.spec.retry_of) or rows.get(new.spec.retry_of)
             is_known = new.id in rows or new.id in self.lifecycle.tasks
-            has_other_retry = old is not None and old.retried_as not in (b"", new.id)
+            has_other_retry = original is not None and original.retried_as not in (b"", new.id)
             if is_array(new.id) and not is_known and has_other_retry:
                 self.outbox.after_durable(Reply(event.call, Conflict("this sweep was just retried by another request")))
                 return
@@ -504,14 +508,14 @@ class Leader:
         """
         now_utc = self.context.utc(now)
         tasks = [with_job_number(new, self.context.common, now_utc) for new in event.tasks]
-        known = []
+        duplicate_ids = []
         for new in tasks:
             is_accepted = new.id not in rows and self.lifecycle.accept(new, now_utc)
             if not is_accepted:
-                known.append(new.id)
+                duplicate_ids.append(new.id)
         if event.run is not None:
             self.schedules.on_started(event.run, now)
-        self.outbox.after_durable(Reply(event.call, known, promises=True))
+        self.outbox.after_durable(Reply(event.call, duplicate_ids, promises_durability=True))
 
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
         """Cancel tasks for a client, and reply with the IDs of those that were unfinished.
@@ -520,9 +524,9 @@ class Leader:
         """
         self._calls_awaiting_read[event.call] = None
 
-        def cancelled(found: list[bytes], now: float) -> None:
+        def on_cancelled(cancelled_ids: list[bytes], now: float) -> None:
             del self._calls_awaiting_read[event.call]
-            self.outbox.after_durable(Reply(event.call, found))
+            self.outbox.after_durable(Reply(event.call, cancelled_ids))
 
         tasks = [task for task in map(self.lifecycle.tasks.get, event.ids) if task is not None]
         # A request that includes new tasks (e.g. a sweep after a retry) does not count as a second cancel.
@@ -530,11 +534,11 @@ class Leader:
             self._repeat_cancels(tasks, now)
         for task in tasks:
             task.is_cancelled_by_user = True
-        self._cancel(event.ids, event.user, cancelled, now)
+        self._cancel(event.ids, event.user, on_cancelled, now)
 
     def was_cancelled_by_user(self, task: Task) -> bool:
         """Whether a client asked this leader to cancel the task or its array."""
-        array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
+        array = self.lifecycle.tasks.get(task.spec.array_task.array) if task.spec.array_task is not None else None
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
@@ -546,9 +550,10 @@ class Leader:
         for task in cancelled:
             targets = [task]
             if task.spec.array is not None:
-                targets = [entry for worker in self.registry for entry in worker.entries_of(task.id)]
+                targets = [array_task for worker in self.registry for array_task in worker.array_tasks_of(task.id)]
             for target in targets:
-                if target.key is not None and target.record.cancel_wanted:  # The first cancel may still await a read.
+                # The first cancel may still await a read.
+                if target.key is not None and target.record.cancel_requested:
                     by_worker.setdefault(target.record.attempts[-1].worker, {})[target.key] = target
         for node_id, tasks in by_worker.items():
             if self._connected_worker(node_id) is not None:
@@ -564,14 +569,14 @@ class Leader:
 
     def _cancel_loaded(self, ids: list[bytes], user: str, now: float) -> list[bytes]:
         """Cancel the in-memory tasks among `ids`, notify their workers, and return the IDs of those tasks."""
-        found: list[bytes] = []
+        cancelled_ids: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
             task = self.lifecycle.tasks.get(task_id)
             if task is None:
                 continue
-            found.append(task_id)
-            is_new = not task.record.cancel_wanted
+            cancelled_ids.append(task_id)
+            is_new = not task.record.cancel_requested
             self.lifecycle.cancel(task, self.context.utc(now), user)
             if is_new and task.key is not None:
                 by_worker.setdefault(task.record.attempts[-1].worker, []).append(task.key)
@@ -581,21 +586,21 @@ class Leader:
             elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
                 # The worker is in its extended grace period. Recheck whether its tasks still qualify for it.
                 self._grace_deadlines.set(node_id, now)
-        return found
+        return cancelled_ids
 
     def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
-        self._pass_to_workers(event.call, [msg.Preempt(self.term, key) for key in event.keys])
+        self._forward_to_workers(event.call, [msg.Preempt(self.term, key) for key in event.keys])
 
     def on_signal_requested(self, event: ev.SignalRequested, now: float) -> None:
-        self._pass_to_workers(
+        self._forward_to_workers(
             event.call, [msg.Signal(self.term, key, event.number, event.target) for key in event.keys]
         )
 
     def on_enter_requested(self, event: ev.EnterRequested, now: float) -> None:
         """Ask a worker to connect a client's stream to a running attempt, as for `taskd exec`."""
-        self._pass_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
+        self._forward_to_workers(event.call, [msg.Enter(self.term, event.key, event.stream)])
 
-    def _pass_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
+    def _forward_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal | msg.Enter]) -> None:
         """Send each message to the worker of its attempt, if the attempt is open and the worker is connected."""
         reached = []
         for message in messages:
@@ -613,11 +618,11 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has node ID {event.node_id}")))
             return
         worker.drain(event.reason)
-        self.worker_expiry.remember(worker, now)
+        self.worker_expiry.persist(worker, now)
         if event.reason is None:
             self.rules.breakers.on_resumed(worker)
         else:
-            self._dispatch.recall(worker, worker.not_begun)
+            self._dispatch.recall(worker, worker.unstarted_tasks)
         self.outbox.after_durable(Reply(event.call, None))
         kind = "node.resumed" if event.reason is None else "node.drained"
         self.outbox.after_durable(AnnounceNode(kind, worker.node_id, event.reason or ""))
@@ -640,7 +645,7 @@ class Leader:
         except DiskFull as error:
             self.outbox.after_durable(Reply(event.call, error))
         else:
-            self.outbox.after_durable(Reply(event.call, None, promises=True))
+            self.outbox.after_durable(Reply(event.call, None, promises_durability=True))
 
     def _apply_queue_settings(self, now: float) -> None:
         """Apply queue settings changed by a client or a merge.
@@ -651,17 +656,17 @@ class Leader:
         if self._metadata_version == metadata.version:
             return
         self._metadata_version = metadata.version
-        before = self.policy.queues
-        self.policy.load(metadata.of("queue"), now)
-        if self.policy.queues == before:
+        previous_queues = self.policy.queues
+        self.policy.load(metadata.rows_of_kind("queue"), now)
+        if self.policy.queues == previous_queues:
             return
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.mark_all_fresh()
-        paused = {name for name, queue in self.policy.queues.items() if queue.may_stop_tasks}
+        paused = {name for name, queue in self.policy.queues.items() if queue.can_block_tasks}
         if not paused:
             return
         for worker in self.registry:
-            self._dispatch.recall(worker, [task for task in worker.not_begun if task.spec.queue in paused])
+            self._dispatch.recall(worker, [task for task in worker.unstarted_tasks if task.spec.queue in paused])
 
     def on_settings_changed(self) -> None:
         """Apply the new settings, and let placement reconsider all waiting tasks."""
@@ -671,7 +676,7 @@ class Leader:
 
     # -- Merging with other leaders ------------------------------------------------------------------------------------
 
-    def _room_for_entries(self, owner: str) -> int | None:
+    def _array_task_capacity(self, owner: str) -> int | None:
         """Return how many array tasks may be materialized for `owner` now.
 
         Returns None during a merge, which may add array tasks.
@@ -680,20 +685,20 @@ class Leader:
             return None
         if self.is_stopping or self.outbox.is_disk_low:
             return 0
-        return self.admission.room_for_entries(owner)
+        return self.admission.array_task_capacity(owner)
 
     def _on_merged(self, now: float) -> None:
         """After a merge, reconcile the attempts that the other scheduler dispatched."""
-        self._remember_schedulers(now)  # The other scheduler may have forgotten some schedulers.
+        self._record_scheduler_sync(now)  # The other scheduler may have forgotten some schedulers.
         for worker in self.registry:
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)
             if worker.assigned and not worker.is_connected and self._grace_deadlines.get(worker.node_id) is None:
                 self._start_grace_period(worker, self.context.settings.restart_grace_s, now)
 
-    def _remember_schedulers(self, now: float) -> None:
+    def _record_scheduler_sync(self, now: float) -> None:
         """Record that this scheduler and its standbys are in sync, and which commits they have."""
         self._nodes.write_scheduler(self._node, self.context.utc(now), self.outbox.version_vector.commit_ids())
-        self.standbys.remember_all(now)
+        self.standbys.persist_in_sync(now)
 
     # -- Placement -----------------------------------------------------------------------------------------------------
 
@@ -712,7 +717,7 @@ class Leader:
         has_overdue_timers = self.lifecycle.tick(now_utc)
         if self.task_cache.array_counts.dirty:
             self.arrays.end_turn(now)
-        if self.lifecycle.has_dependents or self.dependencies.is_behind:
+        if self.lifecycle.has_dependents or self.dependencies.has_pending_work:
             self.dependencies.end_turn(now)
         self._at_most_once.end_turn(now)
         self._apply_queue_settings(now)
@@ -722,14 +727,14 @@ class Leader:
         # A reservation's holder may have been cancelled, or its worker lost.
         self.rules.reservations.release_outdated()
         queue = self.lifecycle.queue
-        may_hand_out = not (self.is_stopping or self._awaited_workers or has_overdue_timers)
-        self.is_handing_out = may_hand_out
+        can_dispatch = not (self.is_stopping or self._awaited_workers or has_overdue_timers)
+        self.is_dispatching = can_dispatch
         while True:
-            if may_hand_out and (self.registry.with_new_capacity or queue.fresh):
-                self._dispatch.hand_out(now_utc)
+            if can_dispatch and (self.registry.with_new_capacity or queue.fresh):
+                self._dispatch.run_placement(now_utc)
             self.task_cache.end_turn(now)
             # Repeat if placement moved spilled tasks to the head of a queue or released a reservation.
-            if not (may_hand_out and (self.registry.with_new_capacity or queue.fresh)):
+            if not (can_dispatch and (self.registry.with_new_capacity or queue.fresh)):
                 break
 
     # -- Timers --------------------------------------------------------------------------------------------------------
@@ -743,7 +748,7 @@ class Leader:
             self._timers.next(),
             self._at_most_once.next_deadline,
             self.policy.rates.next_deadline() if self.policy.queues else None,
-            now if self.dependencies.is_behind else None,
+            now if self.dependencies.has_pending_work else None,
             None if timers_utc is None else timers_utc - utc_offset_s,
         )
 
@@ -754,7 +759,7 @@ class Leader:
                 self._awaited_workers.clear()
             elif timer == "review":
                 self._timers.set("review", now + REVIEW_S)
-                if self.is_handing_out:
+                if self.is_dispatching:
                     self.preemption.tick(self.context.utc(now))
                 self.deferred_failures.review_all(now)
                 self.rules.tick(now, self.context.utc(now))
@@ -763,7 +768,7 @@ class Leader:
                 self._recall_overdue(now)
             elif timer == "tidy":
                 self._timers.set("tidy", now + PRUNE_S)
-                self._remember_schedulers(now)
+                self._record_scheduler_sync(now)
                 self.worker_expiry.prune(now)
             else:
                 self._purge(now)
@@ -781,7 +786,7 @@ class Leader:
         spares_long_tasks = self._long_task_deadlines.get(node_id) is not None
         lost = list(worker.assigned.values())
         if spares_long_tasks:
-            lost = [task for task in lost if not self._is_worth_waiting(task, now)]
+            lost = [task for task in lost if not self._has_extended_grace(task, now)]
         if lost or not spares_long_tasks:
             self._log("warning", "worker declared lost", worker=worker.name, open=len(lost))
         worker.has_lost_commands |= any(task.state is RUNNING and task.spec.type == "command" for task in lost)
@@ -801,14 +806,14 @@ class Leader:
     def _is_in_use(self, task_id: bytes) -> bool:
         """Whether a task must not be purged now."""
         is_changing = task_id in self.lifecycle.tasks or task_id in self.outbox
-        is_retried = any(task_id in ids for ids in self._being_retried.values())
+        is_retried = any(task_id in ids for ids in self._retried_ids_by_call.values())
         return is_changing or is_retried or self.dependencies.is_needed(task_id)
 
-    def gives_up_utc(self, task: Task) -> float | None:
+    def grace_deadline_utc(self, task: Task) -> float | None:
         """Return when this task's open attempt will be declared lost. Its worker must be disconnected."""
         node_id = task.record.attempts[-1].worker
         due = self._grace_deadlines.get(node_id)
-        if due is None or self._is_worth_waiting(task, due):
+        if due is None or self._has_extended_grace(task, due):
             due = self._long_task_deadlines.get(node_id)
         return None if due is None else self.context.utc(due)
 

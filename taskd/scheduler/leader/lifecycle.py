@@ -10,10 +10,10 @@ from __future__ import annotations
 from taskd.core.effects import AnnounceNode
 from taskd.core.events import NewTask
 from taskd.core.tasks import retry
-from taskd.core.tasks.arrays import array_prefix_of, is_entry
+from taskd.core.tasks.arrays import array_task_id_prefix, is_array_task
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.checkpoints import record_copies, snapshot_work_s
-from taskd.core.tasks.history import notability_of
+from taskd.core.tasks.checkpoints import record_snapshots, snapshot_work_s
+from taskd.core.tasks.history import retention_mark_of
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -24,9 +24,9 @@ from taskd.core.tasks.spec import (
     NO_REPORT,
     OPEN,
     QUEUED,
+    REJECTIONS_KEPT,
     REPORTS_KEPT,
     RETRYING,
-    RETURNS_KEPT,
     RUNNING,
     SCHEDULED,
     SUCCEEDED,
@@ -42,8 +42,8 @@ from taskd.core.tasks.spec import (
     is_lost_with_shared_process,
 )
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.timers import Due
-from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptKey, AttemptStarted, CopyStatus, TaskRow
+from taskd.core.tasks.timers import TimerKind
+from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptKey, AttemptStarted, SnapshotStatus, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.task_cache import TaskCache
 
@@ -72,7 +72,7 @@ class TaskLifecycle:
         self._stats = context.common.stats
         self._random = context.common.random
         self._crash_limit = context.settings.crash_limit
-        self._copy_problems: dict[AttemptKey, str] = {}  # see CopyStatus
+        self._snapshot_problems: dict[AttemptKey, str] = {}  # see SnapshotStatus
         # For dependencies.py: new tasks with dependencies and, while any exist, every task that finishes.
         self.dependency_changes: list[Task] = []
         self.has_dependents = False
@@ -91,12 +91,12 @@ class TaskLifecycle:
     def adopt(self, row: TaskRow, *, is_new: bool, now_utc: float) -> Task:
         """Replace a task with the merged `row`, and persist it."""
         task = self.tasks.get(row.id)
-        fresh = Task.from_row(row)
+        merged = Task.from_row(row)
         if task is None:
-            task = fresh
+            task = merged
         else:
             self.task_cache.remove(task)
-            task.update_from(fresh)
+            task.update_from(merged)
         if is_new:
             self._outbox.insert(task)
         else:
@@ -106,8 +106,8 @@ class TaskLifecycle:
         if task.state < SUCCEEDED:
             self.task_cache.add(task)
             self._resolve_merged(task, now_utc)
-        elif task.spec.entry is not None and is_entry(task.id):
-            self.task_cache.array_counts.add_entry(task.id, task.state)
+        elif task.spec.array_task is not None and is_array_task(task.id):
+            self.task_cache.array_counts.add_task(task.id, task.state)
         return task
 
     def report_to_dependencies(self, task: Task) -> None:
@@ -122,7 +122,7 @@ class TaskLifecycle:
         because an array finishes only after its tasks do. The merge itself also closes attempts, regardless of
         `on_lost`.
         """
-        if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
+        if task.key is None and task.record.cancel_requested and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
         elif task.state is QUEUED and task.spec.on_lost == "fail" and task.record.is_last_run_lost:
             self._defer(task, now_utc)
@@ -137,13 +137,13 @@ class TaskLifecycle:
         spec = new.spec
         is_early = spec.not_before_utc > now_utc
         state = SCHEDULED if is_early else QUEUED
-        if spec.after and not is_entry(new.id):
+        if spec.after and not is_array_task(new.id):
             is_early = False
             state = WAITING
         elif spec.array is not None and not is_early:
             state = OPEN
         task = Task(new.id, spec, new.spec_bytes, state, Record([], due_utc=spec.not_before_utc if is_early else 0.0))
-        if spec.entry is not None:
+        if spec.array_task is not None:
             # Its array may have waited for a start time or dependencies.
             task.changed_s = max(now_utc, spec.submitted_s)
         self.task_cache.add(task)
@@ -167,7 +167,7 @@ class TaskLifecycle:
         """Record that `retry_id` retries this finished task, or some of this array's tasks."""
         task.retried_as = max(task.retried_as, retry_id)
         if task.notability and retry_id in self.tasks:  # Otherwise the failure would outlive its successful retry.
-            self._mark_notable(self.tasks[retry_id], task.notability)
+            self._mark_retained(self.tasks[retry_id], task.notability)
         if task.finished_s:
             self._outbox.amend(task)
         else:
@@ -178,13 +178,13 @@ class TaskLifecycle:
 
         `user` is the requester, or empty if taskd itself cancels the task.
         """
-        if task.record.cancel_wanted:
+        if task.record.cancel_requested:
             return
-        task.record.cancel_wanted = True
+        task.record.cancel_requested = True
         task.record.cancelled_by = "" if user == task.spec.owner else user
         if task.state is OPEN:
             # The array's tasks are cancelled first.
-            self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
+            self.task_cache.array_counts.mark_dirty(array_task_id_prefix(task.id))
             self._outbox.update(task)
         elif task.key is None:
             self.finish(task, CANCELLED, now_utc)
@@ -194,13 +194,13 @@ class TaskLifecycle:
 
     # -- Attempts ------------------------------------------------------------------------------------------------------
 
-    def begin_attempt(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
+    def create_attempt(self, task: Task, worker: int, now_utc: float) -> AttemptKey:
         """Create the next attempt of a just-dequeued task, assigned to `worker`."""
         outbox = self._outbox
         attempts = task.record.attempts
         number = max(len(attempts), *(attempt.number for attempt in attempts)) + 1 if attempts else 1
         generation = attempts[-1].generation if attempts else 0
-        if number == 1 and task.spec.entry is None:  # Array tasks inherit their array's time.
+        if number == 1 and task.spec.array_task is None:  # Array tasks inherit their array's time.
             self._stats.wait.observe(now_utc - task.changed_s)
         term = outbox.term
         lsn = outbox.lsn
@@ -224,8 +224,8 @@ class TaskLifecycle:
     def on_started(self, started: AttemptStarted, now_utc: float) -> None:
         """Record the snapshots, progress and start time that a worker reports for an open attempt."""
         task = self.task_of_open_attempt(started.key)
-        if task is not None and started.copies is not None and task.spec.resumes:
-            self._record_copies(task, started.key, started.copies)
+        if task is not None and started.snapshots is not None and task.spec.resumes:
+            self._record_snapshots(task, started.key, started.snapshots)
         if task is not None and started.progress not in (None, task.progress):
             line = started.progress.line
             if line != (task.progress or NO_PROGRESS).line:
@@ -238,63 +238,63 @@ class TaskLifecycle:
         self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
-    def _record_copies(self, task: Task, key: AttemptKey, status: CopyStatus) -> None:
+    def _record_snapshots(self, task: Task, key: AttemptKey, status: SnapshotStatus) -> None:
         """Store the snapshots that a worker reports for an attempt, and track any snapshot error."""
-        if record_copies(task.record.attempts[-1], status):
+        if record_snapshots(task.record.attempts[-1], status):
             self._outbox.amend(task)
         if status.problem:
-            self._copy_problems[key] = status.problem
+            self._snapshot_problems[key] = status.problem
         else:
-            self._copy_problems.pop(key, None)
+            self._snapshot_problems.pop(key, None)
 
-    def copy_problem(self, task: Task) -> str:
+    def snapshot_problem(self, task: Task) -> str:
         """Return why snapshots of a running task are failing, or "" if they are not."""
-        return self._copy_problems.get(task.key, "") if task.key is not None else ""
+        return self._snapshot_problems.get(task.key, "") if task.key is not None else ""
 
-    def with_copy_problems(self) -> list[Task]:
+    def tasks_with_snapshot_problems(self) -> list[Task]:
         """Return the running tasks whose snapshots are currently failing."""
-        return [task for key in self._copy_problems if (task := self.task_of_open_attempt(key)) is not None]
+        return [task for key in self._snapshot_problems if (task := self.task_of_open_attempt(key)) is not None]
 
-    def on_ended(self, task: Task, ended: AttemptEnded, now_utc: float) -> None:
+    def on_ended(self, task: Task, result: AttemptEnded, now_utc: float) -> None:
         """Record the result of a task's open attempt, then finish, retry or requeue the task."""
-        outcome = _OUTCOMES[ended.outcome]
+        outcome = _OUTCOMES[result.outcome]
         attempt = task.record.attempts[-1]
-        attempt.started_utc = ended.started_utc or attempt.started_utc
-        attempt.ended_utc = ended.ended_utc
-        attempt.report = ended.report
-        if attempt.stopped_because and outcome is not _OK and outcome is not _LOST:
+        attempt.started_utc = result.started_utc or attempt.started_utc
+        attempt.ended_utc = result.ended_utc
+        attempt.report = result.report
+        if attempt.preemption_reason and outcome is not _OK and outcome is not _LOST:
             outcome = _PREEMPTED  # A worker that restarted in the meantime reports the signal as a failure.
-            attempt.reason = attempt.stopped_because
-        if outcome is _UNAVAILABLE and not retry.forgives_unavailable(task.spec, task.record, now_utc):
+            attempt.reason = attempt.preemption_reason
+        if outcome is _UNAVAILABLE and not retry.is_unavailable_retry_free(task.spec, task.record, now_utc):
             outcome = _EXCEPTION
         if task.spec.files is not None and task.spec.files.resume:
-            record_copies(attempt, decode_report(ended.report).copies)
-        if ended.started_utc and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
-            duration_s = ended.ended_utc - ended.started_utc if ended.ended_utc > ended.started_utc else 0.0
+            record_snapshots(attempt, decode_report(result.report).snapshots)
+        if result.started_utc and outcome not in (_PREEMPTED, _RETURNED, _UNAVAILABLE):
+            duration_s = result.ended_utc - result.started_utc if result.ended_utc > result.started_utc else 0.0
             self._stats.observe_duration(task.spec.type, duration_s)
             assert task.scheduling_class is not None
-            if not task.record.cancel_wanted:  # A cancelled run's duration is not representative.
+            if not task.record.cancel_requested:  # A cancelled run's duration is not representative.
                 if task.scheduling_class.mean_s is None:  # Now every worker can prefetch, not just this one.
                     self.queue.mark_fresh(task.scheduling_class)
                 task.scheduling_class.record_duration(duration_s)
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_utc = attempt.started_utc or attempt.dispatched_utc
-            if is_lost_with_shared_process(ended.report):
+            if is_lost_with_shared_process(result.report):
                 self.task_cache.isolate(task)
-            self.lose_attempt(task, _why_lost(attempt), "worker_restarted", now_utc)
+            self.lose_attempt(task, _loss_reason(attempt), "worker_restarted", now_utc)
             return
         self._close_attempt(task, attempt, outcome)
         if outcome is _OK:
             self.finish(task, SUCCEEDED, now_utc)
-        elif task.record.cancel_wanted:
+        elif task.record.cancel_requested:
             self.finish(task, CANCELLED, now_utc)
         elif outcome is _RETURNED:
             self._requeue(task, now_utc)
         elif outcome is _UNAVAILABLE:
             self._retry_after(task, retry.unavailable_delay_s(task.record, now_utc), now_utc)
         elif outcome is _PREEMPTED:
-            if ended.started_utc and task.spec.on_lost == "fail":
+            if result.started_utc and task.spec.on_lost == "fail":
                 self._fail_or_defer(task, now_utc)
             else:
                 self._requeue(task, now_utc)
@@ -308,7 +308,7 @@ class TaskLifecycle:
         attempt.ended_utc = attempt.ended_utc or now_utc
         self._close_attempt(task, attempt, _LOST)
         self._stats.lost[cause] += 1
-        if task.record.cancel_wanted:
+        if task.record.cancel_requested:
             self.finish(task, CANCELLED, now_utc, reason)
         elif task.spec.on_lost == "fail" or retry.is_lost_too_often(task.record, self._crash_limit):
             self._fail_or_defer(task, now_utc)
@@ -376,34 +376,34 @@ class TaskLifecycle:
             self.task_cache.move(task, RUNNING, now_utc)
         self._outbox.update(task)
 
-    def on_late_success(self, task: Task, ended: AttemptEnded, worker: int, now_utc: float) -> None:
+    def on_late_success(self, task: Task, result: AttemptEnded, worker: int, now_utc: float) -> None:
         """Finish a task because an abandoned or unknown attempt succeeded."""
         attempt = task.record.open_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
             attempt.ended_utc = now_utc
             self._close_attempt(task, attempt, _LOST)
-        late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
-        _write_result(late, ended)
+        late = task.attempt(result.key) or Attempt.of(result.key, worker, 0.0)
+        _apply_late_result(late, result)
         # The last attempt in the list is the task's result.
         task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
-        _add_late_copy(task, late)
+        _record_late_snapshot(task, late)
         self.finish(task, SUCCEEDED, now_utc)
 
-    def record_late_result(self, task: Task, ended: AttemptEnded, worker: int) -> None:
+    def record_late_result(self, task: Task, result: AttemptEnded, worker: int) -> None:
         """Record the result of an attempt that no longer determines the task's state."""
         attempts = task.record.attempts
-        late = task.attempt(ended.key)
+        late = task.attempt(result.key)
         if late is None:
-            late = Attempt.of(ended.key, worker, ended.started_utc)
+            late = Attempt.of(result.key, worker, result.started_utc)
             attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
-        is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
-        is_success = ended.outcome == _OK  # Always record a success, or its output and files would be deleted.
-        if late.outcome is None or (late.outcome is _LOST and (is_success or not is_deciding)):
-            _write_result(late, ended)
+        is_final_attempt = task.state >= SUCCEEDED and late is attempts[-1]
+        is_success = result.outcome == _OK  # Always record a success, or its output and files would be deleted.
+        if late.outcome is None or (late.outcome is _LOST and (is_success or not is_final_attempt)):
+            _apply_late_result(late, result)
             successors = attempts[attempts.index(late) + 1 :]
-            if not any(successor.copies for successor in successors):
-                _add_late_copy(task, late)
+            if not any(successor.snapshots for successor in successors):
+                _record_late_snapshot(task, late)
             self._outbox.update(task)
 
     def _schedule_retry(self, task: Task, now_utc: float) -> bool:
@@ -411,7 +411,7 @@ class TaskLifecycle:
 
         A handler or service can raise an exception that forbids the retry or sets its delay.
         """
-        failure_count = retry.failures(task.record)
+        failure_count = retry.count_failures(task.record)
         if failure_count > task.spec.retries:
             return False
         failed = task.record.attempts[-1]
@@ -419,7 +419,7 @@ class TaskLifecycle:
         if report.is_final:
             return False
         self._stats.retries += 1
-        delay_s = retry.delay_s(task.spec.backoff, failure_count, self._random)
+        delay_s = retry.backoff_delay_s(task.spec.backoff, failure_count, self._random)
         self._retry_after(task, delay_s if report.retry_after_s is None else report.retry_after_s, now_utc)
         return True
 
@@ -432,21 +432,21 @@ class TaskLifecycle:
         """Set the open attempt's outcome, reset per-attempt state, and trim old attempts from the record."""
         attempt.outcome = outcome
         # The time taken to detect a loss does not count as run time.
-        was_cut_off = outcome is _LOST and task.unreachable_since_utc > 0
-        ran_until_utc = task.unreachable_since_utc if was_cut_off else attempt.ended_utc
+        was_unreachable = outcome is _LOST and task.unreachable_since_utc > 0
+        ran_until_utc = task.unreachable_since_utc if was_unreachable else attempt.ended_utc
         if attempt.started_utc and ran_until_utc - attempt.started_utc >= retry.LONG_RUN_S:
             attempt.has_run_long = True
         task.unreachable_since_utc = 0.0
-        if self._copy_problems:
-            self._copy_problems.pop(attempt.key(task.id), None)
+        if self._snapshot_problems:
+            self._snapshot_problems.pop(attempt.key(task.id), None)
         task.key = None
         task.progress = None
         task.measured_bytes = 0
         attempts = task.record.attempts
         if len(attempts) <= REPORTS_KEPT:
             return
-        if outcome is _RETURNED and len(attempts) > RETURNS_KEPT:
-            _drop_oldest_return(attempts, attempt.worker)
+        if outcome is _RETURNED and len(attempts) > REJECTIONS_KEPT:
+            _drop_oldest_rejection(attempts, attempt.worker)
         attempts[-1 - REPORTS_KEPT].report = b""
 
     def _requeue(self, task: Task, now_utc: float) -> None:
@@ -470,20 +470,20 @@ class TaskLifecycle:
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)
-        if notability := notability_of(spec, task.record, now_utc):
-            self._mark_notable(task, notability)
+        if notability := retention_mark_of(spec, task.record, now_utc):
+            self._mark_retained(task, notability)
         if self.has_dependents:
             self.dependency_changes.append(task)
 
-    def _mark_notable(self, task: Task, notability: int) -> None:
+    def _mark_retained(self, task: Task, notability: int) -> None:
         """Raise a task's retention mark so that it stays listed longer.
 
         For an array task, the array is marked instead.
         """
         marked: Task | None = task
-        if is_entry(task.id):
-            tally = self.task_cache.array_counts.get(task.id)
-            marked = tally.array if tally is not None else None
+        if is_array_task(task.id):
+            counters = self.task_cache.array_counts.get(task.id)
+            marked = counters.array if counters is not None else None
         if marked is not None and marked.notability < notability:
             marked.notability = notability
             self._outbox.amend(marked)
@@ -494,12 +494,12 @@ class TaskLifecycle:
             self._on_due(kind, task_id, now_utc)
         return self._timers.has_due(now_utc)
 
-    def _on_due(self, kind: Due, task_id: bytes, now_utc: float) -> None:
+    def _on_due(self, kind: TimerKind, task_id: bytes, now_utc: float) -> None:
         """Handle a task's timer: queue the task at its start time, or expire it at its deadline."""
         task = self.tasks.get(task_id)
         if task is None:
             return  # The start time and deadline fired together, and the task just expired.
-        if kind is Due.READY:
+        if kind is TimerKind.READY:
             task.record.due_utc = 0.0
             self._requeue(task, now_utc)
         else:
@@ -515,7 +515,7 @@ def _failure_reason(task: Task) -> str:
         return ""
     if task.spec.on_lost == "fail":
         return f"lost ({last.reason}), and on_lost is fail"
-    return f"lost {retry.losses(task.record.attempts)} times: the task itself may be the cause"
+    return f"lost {retry.count_losses(task.record.attempts)} times: the task itself may be the cause"
 
 
 def _make_current(record: Record, attempt: Attempt) -> None:
@@ -524,7 +524,7 @@ def _make_current(record: Record, attempt: Attempt) -> None:
     record.attempts = [*(other for other in record.attempts if other is not attempt), attempt]
 
 
-def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
+def _drop_oldest_rejection(attempts: list[Attempt], worker: int) -> None:
     """Drop the oldest attempt that `worker` rejected, unless it is the last in the list."""
     for index, attempt in enumerate(attempts[:-1]):
         if attempt.outcome is _RETURNED and attempt.worker == worker:
@@ -532,26 +532,26 @@ def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
             return
 
 
-def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
+def _apply_late_result(attempt: Attempt, result: AttemptEnded) -> None:
     """Record a late result in an attempt that is not the open one."""
-    outcome = _OUTCOMES[ended.outcome]
+    outcome = _OUTCOMES[result.outcome]
     # A lost attempt stays lost unless it succeeded. It was already counted as lost and probably failed only because we
     # cancelled it. Recording a failure would use up a retry.
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
         attempt.outcome = outcome
         attempt.reason = ""  # Clear the reason for abandoning the attempt.
-    attempt.started_utc = ended.started_utc or attempt.started_utc
-    attempt.ended_utc = ended.ended_utc
-    attempt.report = ended.report
+    attempt.started_utc = result.started_utc or attempt.started_utc
+    attempt.ended_utc = result.ended_utc
+    attempt.report = result.report
 
 
-def _add_late_copy(task: Task, attempt: Attempt) -> None:
+def _record_late_snapshot(task: Task, attempt: Attempt) -> None:
     """Record the snapshot listed in an attempt's late report, if the task uses `resume`."""
     if task.spec.resumes:
-        record_copies(attempt, decode_report(attempt.report).copies)
+        record_snapshots(attempt, decode_report(attempt.report).snapshots)
 
 
-def _why_lost(attempt: Attempt) -> str:
+def _loss_reason(attempt: Attempt) -> str:
     """Return why a worker reported an attempt as lost: the worker restarted, or an intermediate process died."""
     error = decode_report(attempt.report).error
     if error is None or error.type == WORKER_RESTARTED:

@@ -14,35 +14,35 @@ from taskd.core.tasks.task import Task
 from taskd.errors import short_list
 from taskd.protocol.messages import AttemptEnded
 from taskd.scheduler.context import LeaderContext
-from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX
 from taskd.scheduler.replication.standby_tracker import StandbyTracker
 
-NAMED_MAX = 3
+LISTED_NAMES_MAX = 3
 
 
-def judge_missing_inputs(
-    task: Task, ended: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
+def classify_missing_inputs(
+    task: Task, result: AttemptEnded, context: LeaderContext, standbys: StandbyTracker, now: float
 ) -> AttemptEnded:
     """Return the result to record for an attempt that could not start, adjusted if its inputs were missing.
 
     The attempt counts as rejected if a scheduler is offline or joined after the dispatch. Otherwise it fails.
     """
-    report = decode_report(ended.report)
+    report = decode_report(result.report)
     if report.error is None or report.error.type != INPUTS_MISSING:
-        return ended
+        return result
     message = report.error.message
     attempt = task.record.attempts[-1]
     # Even with a shared database, each scheduler has its own files.
-    away = context.common.nodes.recently_seen(context.utc(now), but=(context.term.node_id, *standbys.in_sync))
-    if away:
-        names = short_list([row.name for row in away], NAMED_MAX)
-        wait = (
+    offline = context.common.nodes.recently_seen(context.utc(now), exclude=(context.term.node_id, *standbys.in_sync))
+    if offline:
+        names = short_list([row.name for row in offline], LISTED_NAMES_MAX)
+        explanation = (
             f"The task waits for {names}, which may have them, until that scheduler has been offline for "
-            f"{AWAY_MAX_S / 86_400:.0f} days. To stop waiting, run: taskd node forget {away[0].name}"
+            f"{OUT_OF_SYNC_S_MAX / 86_400:.0f} days. To stop waiting, run: taskd node forget {offline[0].name}"
         )
     elif attempt.term != context.term or attempt.lsn <= standbys.last_joined_lsn or not standbys.has_all_commits(now):
-        wait = "Another scheduler may have just supplied them, so the task will be retried"
+        explanation = "Another scheduler may have just supplied them, so the task will be retried"
     else:
-        return replace(ended, report=encode(replace(report, error=error_info(NO_INPUTS, message))))
-    error = error_info(INPUTS_MISSING, f"{message}. {wait}")
-    return replace(ended, outcome=Outcome.RETURNED, report=encode(replace(report, error=error)))
+        return replace(result, report=encode(replace(report, error=error_info(NO_INPUTS, message))))
+    error = error_info(INPUTS_MISSING, f"{message}. {explanation}")
+    return replace(result, outcome=Outcome.RETURNED, report=encode(replace(report, error=error)))

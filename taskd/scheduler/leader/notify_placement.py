@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.ready_queue import ReadyQueue
-from taskd.core.tasks.scheduling_class import NO_WORKER, Cap
+from taskd.core.tasks.scheduling_class import NO_WORKER, Blocker
 from taskd.core.tasks.task import Task
-from taskd.scheduler.leader.avoidance import avoided_by
+from taskd.scheduler.leader.avoidance import avoided_workers
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
-NO_ROOM: Cap = ("worker", "notify")  # blocks `notify` tasks while all eligible workers are full
+NO_NOTIFY_CAPACITY: Blocker = ("worker", "notify")  # blocks `notify` tasks while all eligible workers are full
 
 
 def place_notifications(
@@ -21,7 +21,7 @@ def place_notifications(
 
     Afterward their class queues are empty or parked, so the main placement round never sees them.
     """
-    queue.unpark([NO_ROOM])
+    queue.unpark([NO_NOTIFY_CAPACITY])
     class_queues = [class_queue for class_queue in queue.fresh if class_queue.scheduling_class.is_notify]
     while class_queues:  # Round-robin across owners, one task each.
         for class_queue in class_queues:
@@ -35,16 +35,16 @@ def _place_first(
 ) -> tuple[Task, KnownWorker] | None:
     """Assign the class queue's first task to a worker, or park the class queue."""
     scheduling_class = class_queue.scheduling_class
-    if cap := registry.policy.stopped_by(scheduling_class):
-        queue.park(class_queue, cap)
+    if limit := registry.policy.blocking_limit(scheduling_class):
+        queue.park(class_queue, limit)
         return None
-    able = [worker for worker in registry if worker.could_run(scheduling_class)]
-    free = [worker for worker in able if worker.may_take and worker.could_start(scheduling_class)]
-    if not free:
-        queue.park(class_queue, NO_ROOM if able else NO_WORKER)
+    eligible = [worker for worker in registry if worker.could_run(scheduling_class)]
+    available = [worker for worker in eligible if worker.is_available and worker.could_start(scheduling_class)]
+    if not available:
+        queue.park(class_queue, NO_NOTIFY_CAPACITY if eligible else NO_WORKER)
         return None
     task = queue.pop(class_queue)
-    avoided = avoided_by(task, now_utc)  # Another worker may be able to reach the address.
-    best = min(free, key=lambda worker: (worker.node_id in avoided, worker.notifying, worker.node_id))
+    avoided = avoided_workers(task, now_utc)  # Another worker may be able to reach the address.
+    best = min(available, key=lambda worker: (worker.node_id in avoided, worker.notify_count, worker.node_id))
     best.assign(task)
     return task, best

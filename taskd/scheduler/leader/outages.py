@@ -11,14 +11,14 @@ from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 OUTAGE_SPREAD_S = 5.0  # an outage drops and restores connections within this window (a redial takes up to 4 s)
 
 
-def take_expected_with(returned: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
+def take_outage_peers(reconnected: KnownWorker, registry: WorkerRegistry) -> list[KnownWorker]:
     """Return the workers with lost commands that disconnected at about the same time as `reconnected`.
 
     Each worker is returned only once, so a dead machine delays placement only once.
     """
     expected = []
     for worker in registry:
-        if worker.has_lost_commands and abs(worker.lost_at - returned.lost_at) <= OUTAGE_SPREAD_S:
+        if worker.has_lost_commands and abs(worker.lost_at - reconnected.lost_at) <= OUTAGE_SPREAD_S:
             worker.has_lost_commands = False
             expected.append(worker)
     return expected

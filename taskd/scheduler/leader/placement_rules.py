@@ -13,18 +13,18 @@ from enum import Enum
 from math import inf
 
 from taskd.core.tasks.checkpoints import resume_state
-from taskd.core.tasks.class_queue import History, Restriction
+from taskd.core.tasks.class_queue import PlacementHistory, Restriction
 from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.core.tasks.task import Task
-from taskd.scheduler.leader.avoidance import avoided_by
+from taskd.scheduler.leader.avoidance import avoided_workers
 from taskd.scheduler.leader.breakers import Breakers
 from taskd.scheduler.leader.download_ahead import DownloadsAhead
-from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.memory_estimates import MemoryEstimator
 from taskd.scheduler.leader.parents import Parents
+from taskd.scheduler.leader.rejections import RejectionTracker
 from taskd.scheduler.leader.reservation import Reservations
-from taskd.scheduler.leader.returns import Returns
 from taskd.scheduler.leader.start_backoff import StartBackoff
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
@@ -39,8 +39,8 @@ class PlacementRule(Enum):
     AVOIDANCE = "FailedThere"  # The task recently failed on this worker (avoidance.py).
     FAILURES = "WorkerExcluded"  # The worker is ejected from the task's group (breakers.py).
     BACKOFF = "CannotStart"  # The worker could not start or serve such a task (start_backoff.py).
-    MISS = "NoProgram"  # The worker is missing the task's program (returns.py).
-    MEMORY = "Memory"  # The task's expected memory is not available (memory_needs.py).
+    MISS = "NoProgram"  # The worker is missing the task's program (rejections.py).
+    MEMORY = "Memory"  # The task's expected memory is not available (memory_estimates.py).
     DELIVERIES = "Deliveries"  # The worker has too many pending result uploads for this owner.
     RESERVATION = "WorkerReserved"  # The worker is reserved for a larger task (reservation.py).
 
@@ -52,51 +52,51 @@ class PlacementRules:
         self._queue = task_cache.queue
         self._registry = registry
         self.parents = Parents(task_cache)
-        self.breakers = Breakers(task_cache, registry, self._is_peer)
+        self.breakers = Breakers(task_cache, registry, self._is_breaker_peer)
         self.backoff = StartBackoff(task_cache)
-        self.returns = Returns(task_cache, registry, self.backoff)
-        self.memory = MemoryNeeds(registry, task_cache.array_counts)
-        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._barred_workers)
+        self.rejections = RejectionTracker(task_cache, registry, self.backoff)
+        self.memory = MemoryEstimator(registry, task_cache.array_counts)
+        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.memory, self._excluded_workers)
         self.downloads = DownloadsAhead(task_cache)
-        self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity where a rule blocked a task
+        self.blocked_workers: dict[int, KnownWorker] = {}  # workers with capacity where a rule blocked a task
         self._to_recall: dict[tuple[int, GroupKey], None] = {}  # (node ID, group); ordered for determinism
         self.now_utc = 0.0  # the time of the last round or tick
         self._now = -inf  # the time of the last tick; monotonic
 
-    def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
+    def blocking_rule(self, task: Task, worker: KnownWorker, load_limit: float = 1.0) -> PlacementRule | None:
         """Return the rule that excludes this task from this worker, if any.
 
         `load_limit` is the `load_max` of the task's scheduling class.
         """
-        if rule := self._barred_workers(task, (worker,)).get(worker.node_id):
+        if rule := self._excluded_workers(task, (worker,)).get(worker.node_id):
             return rule
         if not self.memory.fits(task, worker) and not self._has_only_parents(task, worker):
             return PlacementRule.MEMORY
-        if self.reservations.blocks(task, worker, limit):
+        if self.reservations.blocks(task, worker, load_limit):
             return PlacementRule.RESERVATION
         return None
 
-    def _barred_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
+    def _excluded_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
         """Return the workers that would not get the task even if idle, as a map from node ID to rule.
 
         The result may include workers that are not in `workers`.
         """
-        if (awaited := self.awaited_by(task)) is not None:
-            barred = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
+        if (awaited := self.awaited_worker(task)) is not None:
+            excluded = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
         else:
-            barred = self._not_preferred(task)
-        for node_id in self.backoff.paused(task):
-            if barred.get(node_id) is not PlacementRule.MISS:
-                barred[node_id] = PlacementRule.BACKOFF
-        for node_id in self.memory.too_small_workers(task, barred):
-            barred[node_id] = PlacementRule.MEMORY
+            excluded = self._avoided_workers(task)
+        for node_id in self.backoff.paused_workers(task):
+            if excluded.get(node_id) is not PlacementRule.MISS:
+                excluded[node_id] = PlacementRule.BACKOFF
+        for node_id in self.memory.too_small_workers(task, excluded):
+            excluded[node_id] = PlacementRule.MEMORY
         if task.spec.returns_files:
             for worker in workers:
-                if worker.is_at_delivery_bound(task.spec.owner):
-                    barred[worker.node_id] = PlacementRule.DELIVERIES
-        return barred
+                if worker.is_at_delivery_limit(task.spec.owner):
+                    excluded[worker.node_id] = PlacementRule.DELIVERIES
+        return excluded
 
-    def awaited_by(self, task: Task) -> KnownWorker | None:
+    def awaited_worker(self, task: Task) -> KnownWorker | None:
         """Return the worker whose directory a `resume` task is waiting for, if that worker could run the task.
 
         A worker with the only copy of the state is awaited for REBOOT_S_MAX after it goes offline. A fallback merely
@@ -106,9 +106,9 @@ class PlacementRules:
             return None
         assert task.scheduling_class is not None
         state = resume_state(task.id, task.spec, task.record)
-        node_id = state.only_on if state.fallback is None else state.displaced_on
+        node_id = state.required_worker if state.fallback is None else state.displaced_worker
         worker = self._registry.get(node_id) if node_id else None
-        if worker is None or (state.fallback is not None and not worker.may_take):
+        if worker is None or (state.fallback is not None and not worker.is_available):
             return None
         # A worker that is stopping or has not registered this term offers no types, so its abilities are unknown.
         if worker.offer.types and not worker.could_run_later(task.scheduling_class):
@@ -117,34 +117,36 @@ class PlacementRules:
             return worker if self._now < worker.lost_at + REBOOT_S_MAX else None
         return None if node_id in self.memory.too_small_workers(task, {}) else worker
 
-    def _not_preferred(self, task: Task) -> dict[int, PlacementRule]:
+    def _avoided_workers(self, task: Task) -> dict[int, PlacementRule]:
         """Return the workers that this task should avoid if it has a choice, as a map from node ID to rule.
 
         From strongest to weakest: the worker is missing the program, is ejected, or recently failed this task. Each
         rule applies only if it leaves the task some worker to wait for, however busy.
         """
-        barred: dict[int, PlacementRule] = {}
-        lacking = self.returns.missed_by(task)
-        if lacking and self._has_other_worker(task, lacking):
-            barred = dict.fromkeys(self.returns.without_program(task), PlacementRule.MISS)
+        excluded: dict[int, PlacementRule] = {}
+        missing_prerequisite = self.rejections.workers_missing_prerequisite(task)
+        if missing_prerequisite and self._has_other_worker(task, missing_prerequisite):
+            excluded = dict.fromkeys(self.rejections.workers_missing_program(task), PlacementRule.MISS)
         ejected = self.breakers.ejected(task)
         if ejected:
-            barred = dict.fromkeys(ejected, PlacementRule.FAILURES) | barred
-        avoided = avoided_by(task, self.now_utc)
-        if avoided and self._has_other_worker(task, lacking | ejected | avoided):
-            barred = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | barred
-        return barred
+            excluded = dict.fromkeys(ejected, PlacementRule.FAILURES) | excluded
+        avoided = avoided_workers(task, self.now_utc)
+        if avoided and self._has_other_worker(task, missing_prerequisite | ejected | avoided):
+            excluded = dict.fromkeys(avoided, PlacementRule.AVOIDANCE) | excluded
+        return excluded
 
-    def _is_peer(self, task: Task, worker: KnownWorker) -> bool:
+    def _is_breaker_peer(self, task: Task, worker: KnownWorker) -> bool:
         """Whether the circuit breaker may use this worker (available and able to run the task) for comparison.
 
         Calls never wait for a worker that is busy with other work. A sweep does, because a delay is better than losing
         the sweep to a broken worker.
         """
         assert task.scheduling_class is not None
-        if worker.node_id in self.returns.missed_by(task) or worker.node_id in self.backoff.paused(task):
+        if worker.node_id in self.rejections.workers_missing_prerequisite(
+            task
+        ) or worker.node_id in self.backoff.paused_workers(task):
             return False
-        if task.spec.entry is not None:
+        if task.spec.array_task is not None:
             return True
         is_reserved = worker in self.reservations.by_worker
         return not is_reserved and worker.could_start(task.scheduling_class) and self.memory.fits(task, worker)
@@ -158,13 +160,13 @@ class PlacementRules:
         if not ancestors:
             return False
         parents = {*ancestors, *self.parents.running_on(worker)}
-        return all(other in parents or not self.memory.need(other, worker) for other in worker.in_slots)
+        return all(other in parents or not self.memory.expected_bytes(other, worker) for other in worker.tasks_in_slots)
 
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
         """Whether any available worker outside `node_ids` could run this task."""
         assert task.scheduling_class is not None
         others = (worker for worker in self._registry if worker.node_id not in node_ids)
-        return any(worker.may_take and worker.could_run(task.scheduling_class) for worker in others)
+        return any(worker.is_available and worker.could_run(task.scheduling_class) for worker in others)
 
     # -- Side queues ---------------------------------------------------------------------------------------------------
 
@@ -172,7 +174,7 @@ class PlacementRules:
         """Return the restriction that distinguishes this task from the rest of its scheduling class, if any."""
         estimate = self.memory.estimate(task)
         key = group_of(task.id, task.spec)
-        shares_class = task.spec.entry is not None or task.spec.type == "python"  # with other groups
+        shares_class = task.spec.array_task is not None or task.spec.type == "python"  # with other groups
         is_restricted = estimate or key in self.breakers.tripped or key in self.backoff.pauses
         group = key if shares_class and is_restricted else b""
         history = self._history_of(task)
@@ -181,16 +183,20 @@ class PlacementRules:
         ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
         return Restriction(group, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
-    def _history_of(self, task: Task) -> History | None:
+    def _history_of(self, task: Task) -> PlacementHistory | None:
         """Return the workers that a task avoids or waits for because of its earlier attempts, or None."""
-        if (awaited := self.awaited_by(task)) is not None:
-            return History(frozenset(), paused=self.backoff.paused(task), awaited=awaited.node_id)
+        if (awaited := self.awaited_worker(task)) is not None:
+            return PlacementHistory(
+                frozenset(), paused=self.backoff.paused_workers(task), required_worker=awaited.node_id
+            )
         if not task.record.attempts:
             return None
-        avoided = avoided_by(task, self.now_utc)
+        avoided = avoided_workers(task, self.now_utc)
         if task.id not in self.backoff.pauses:
-            return History(avoided) if avoided else None
-        return History(avoided, self.returns.missed_by(task), self.backoff.paused(task))
+            return PlacementHistory(avoided) if avoided else None
+        return PlacementHistory(
+            avoided, self.rejections.workers_missing_prerequisite(task), self.backoff.paused_workers(task)
+        )
 
     # -- State updates -------------------------------------------------------------------------------------------------
 
@@ -208,7 +214,7 @@ class PlacementRules:
             return
         attempt = task.record.attempts[-1]
         key = group_of(task.id, task.spec)
-        if is_failure(attempt.outcome) and not task.record.cancel_wanted:
+        if is_failure(attempt.outcome) and not task.record.cancel_requested:
             if self.breakers.on_failure(task, now):
                 self._to_recall[attempt.worker, key] = None
         else:
@@ -223,7 +229,10 @@ class PlacementRules:
         while self._to_recall:
             (node_id, key), _ = self._to_recall.popitem()
             if (worker := self._registry.get(node_id)) is not None:
-                yield worker, [it for it in worker.not_begun if group_of(it.id, it.spec) == key and not it.is_recalled]
+                yield (
+                    worker,
+                    [it for it in worker.unstarted_tasks if group_of(it.id, it.spec) == key and not it.is_recalled],
+                )
 
     def review(self, now_utc: float) -> None:
         """Release outdated reservations, and retry blocked workers if a reservation, breaker or backoff changed.
@@ -236,7 +245,7 @@ class PlacementRules:
             self.reservations.has_changed = False
             self.breakers.has_changed = False
             self.backoff.has_changed = False
-            self._offer_again()
+            self._retry_blocked_workers()
 
     def tick(self, now: float, now_utc: float) -> None:
         """Reevaluate the rules. Called once a second, because rules also lapse with time or when a worker leaves."""
@@ -246,17 +255,17 @@ class PlacementRules:
         self.backoff.tick(now)
         self.memory.tick(now_utc)
         self.downloads.tick()
-        self.returns.tick(now, now_utc)
+        self.rejections.tick(now, now_utc)
         for worker, reservation in self.reservations.by_worker.items():
-            reservation.tick(now_utc, keeps_tasks_away=worker.node_id in self.kept_free)
+            reservation.tick(now_utc, is_blocking_tasks=worker.node_id in self.blocked_workers)
         for side_queue in self._queue.side_queues():
             if side_queue.restriction is not None and side_queue.restriction.history is not None:
                 for task in side_queue.in_memory():
                     if self._history_of(task) != side_queue.restriction.history:
                         self._queue.move(task, None)
-        self._offer_again()
+        self._retry_blocked_workers()
 
-    def _offer_again(self) -> None:
+    def _retry_blocked_workers(self) -> None:
         """Make the next placement round retry the workers where a rule blocked a task."""
-        self._registry.with_new_capacity.update(self.kept_free)
-        self.kept_free.clear()
+        self._registry.with_new_capacity.update(self.blocked_workers)
+        self.blocked_workers.clear()

@@ -15,14 +15,14 @@ from math import inf
 
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
-from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, TaskSpec, to_thousandths
+from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
+from taskd.core.tasks.spec import MILLI_PER_UNIT, TaskSpec, to_milli_units
 from taskd.core.tasks.task import Task
 from taskd.errors import InvalidRequest
 from taskd.protocol.messages import MetadataRow
 from taskd.scheduler.leader.queue_rates import RateLimits
 
-NORMAL = QueueSettings()
+DEFAULT_QUEUE_SETTINGS = QueueSettings()
 
 
 class SchedulingPolicy:
@@ -36,7 +36,7 @@ class SchedulingPolicy:
         self.queues: dict[str, QueueSettings] = {}
         self._queues_changed_utc: dict[str, float] = {}
         self.rates = RateLimits()
-        self._in_use: Counter[Cap] = Counter()
+        self._in_use: Counter[Blocker] = Counter()
         # Changes that `_apply_pending_counts` has not applied yet.
         self._pending_counts: dict[SchedulingClass, int] = {}
         self._released_classes: dict[SchedulingClass, None] = {}
@@ -48,7 +48,7 @@ class SchedulingPolicy:
 
     def configure(self, settings: SchedulerSettings) -> None:
         self.is_fair = settings.fair_share
-        self.user_max = {name: to_thousandths(amount) for name, amount in settings.user_max.items()}
+        self.user_max = {name: to_milli_units(amount) for name, amount in settings.user_max.items()}
         self._has_preemption = settings.preemption and settings.fair_share
 
     def load(self, rows: Iterable[MetadataRow], now: float) -> None:
@@ -74,26 +74,26 @@ class SchedulingPolicy:
 
         It counts toward its queue and limits, but uses no resources.
         """
-        self._count_caps(scheduling_class, sign)
+        self._count_limits(scheduling_class, sign)
         self._released_classes[scheduling_class] = None
 
-    def _count_caps(self, scheduling_class: SchedulingClass, count: int) -> None:
+    def _count_limits(self, scheduling_class: SchedulingClass, count: int) -> None:
         """Add `count` open attempts, which may be negative, to the queue and the limits of this class."""
-        for cap in scheduling_class.caps:
-            self._in_use[cap] += count
-            if not self._in_use[cap]:
-                del self._in_use[cap]
+        for limit in scheduling_class.blockers:
+            self._in_use[limit] += count
+            if not self._in_use[limit]:
+                del self._in_use[limit]
 
-    def take_freed(self) -> set[Cap]:
+    def take_freed_limits(self) -> set[Blocker]:
         """Return the queues and limits that released an attempt since the last call."""
-        freed = {cap for scheduling_class in self._released_classes for cap in scheduling_class.caps}
+        freed = {limit for scheduling_class in self._released_classes for limit in scheduling_class.blockers}
         if self.user_max:
             freed.update(("user", scheduling_class.owner) for scheduling_class in self._released_classes)
         self._released_classes.clear()
         return freed
 
     @property
-    def in_use(self) -> Counter[Cap]:
+    def in_use(self) -> Counter[Blocker]:
         """The number of open attempts per queue and limit."""
         self._apply_pending_counts()
         return self._in_use
@@ -102,10 +102,10 @@ class SchedulingPolicy:
         """Apply the changes buffered by `count_attempt` to the per-limit and per-owner usage."""
         if not self._pending_counts:
             return
-        uncounted = self._pending_counts
+        pending = self._pending_counts
         self._pending_counts = {}
-        for scheduling_class, count in uncounted.items():
-            self._count_caps(scheduling_class, count)
+        for scheduling_class, count in pending.items():
+            self._count_limits(scheduling_class, count)
             used = self._usage_by_owner.setdefault(scheduling_class.owner, Counter())
             _add_usage(used, scheduling_class, count)
             classes = self._open_attempts.setdefault(scheduling_class.owner, Counter())
@@ -120,14 +120,14 @@ class SchedulingPolicy:
                 del self._exclusive_attempts[scheduling_class.owner]
 
     @property
-    def by_owner(self) -> dict[str, Counter[str]]:
+    def usage_by_owner(self) -> dict[str, Counter[str]]:
         """The slots and resources used by each owner's open attempts."""
         self._apply_pending_counts()
         return self._usage_by_owner
 
     def share(self, owner: str) -> float:
         """Return the owner's dominant share: the largest fraction it uses of any resource, the slots or the workers."""
-        used = self.by_owner.get(owner)
+        used = self.usage_by_owner.get(owner)
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
@@ -135,7 +135,7 @@ class SchedulingPolicy:
 
         Classes of other owners are ignored.
         """
-        used = Counter(self.by_owner.get(owner))
+        used = Counter(self.usage_by_owner.get(owner))
         whole_workers = self._exclusive_attempts[owner]
         for scheduling_class, count in changes.items():
             if scheduling_class.owner == owner:
@@ -151,40 +151,44 @@ class SchedulingPolicy:
 
     # -- Limits and priorities -----------------------------------------------------------------------------------------
 
-    def is_capped(self, scheduling_class: SchedulingClass) -> bool:
+    def is_limited(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a queue or limit may block this class. Such tasks are never prefetched, so counted attempts run."""
-        if self.user_max and self.counts_for_user(scheduling_class):
+        if self.user_max and self.counts_toward_user_max(scheduling_class):
             return True
-        return bool(scheduling_class.limits) or self.queues.get(scheduling_class.queue, NORMAL).may_stop_tasks
+        return (
+            bool(scheduling_class.limits)
+            or self.queues.get(scheduling_class.queue, DEFAULT_QUEUE_SETTINGS).can_block_tasks
+        )
 
-    def counts_for_user(self, scheduling_class: SchedulingClass) -> bool:
+    def counts_toward_user_max(self, scheduling_class: SchedulingClass) -> bool:
         return any(self._amount_for_user_max(scheduling_class, name) for name in self.user_max)
 
-    def share_a_cap(self, one: SchedulingClass, other: SchedulingClass) -> bool:
+    def share_a_limit(self, one: SchedulingClass, other: SchedulingClass) -> bool:
         """Whether starting a task of one class may block the other class."""
-        are_related = one.owner == other.owner or not set(one.caps).isdisjoint(other.caps)
-        return are_related and self.is_capped(one) and self.is_capped(other)
+        are_related = one.owner == other.owner or not set(one.blockers).isdisjoint(other.blockers)
+        return are_related and self.is_limited(one) and self.is_limited(other)
 
-    def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
+    def blocking_limit(self, scheduling_class: SchedulingClass) -> Blocker | None:
         """Return the queue or limit that currently blocks tasks of this class, if any."""
         if not (scheduling_class.limits or self.queues or self.user_max):
             return None
-        settings = self.queues.get(scheduling_class.queue, NORMAL)
-        cap = ("queue", scheduling_class.queue)
-        if settings.paused or (settings.max_concurrent is not None and self.in_use[cap] >= settings.max_concurrent):
-            return cap
-        if self.rates.is_stopped(scheduling_class.queue):
+        settings = self.queues.get(scheduling_class.queue, DEFAULT_QUEUE_SETTINGS)
+        limit = ("queue", scheduling_class.queue)
+        if settings.paused or (settings.max_concurrent is not None and self.in_use[limit] >= settings.max_concurrent):
+            return limit
+        if self.rates.is_throttled(scheduling_class.queue):
             return ("rate", scheduling_class.queue)
-        if self.user_max and self.beyond_user_max(scheduling_class):
+        if self.user_max and self.exceeded_user_max(scheduling_class):
             return ("user", scheduling_class.owner)
         return self._exhausted_limit(scheduling_class)
 
     def _exhausted_limit(self, scheduling_class: SchedulingClass) -> tuple[str, str] | None:
         return next(
-            (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
+            (("limit", name) for name, maximum in scheduling_class.limits if self.in_use["limit", name] >= maximum),
+            None,
         )
 
-    def has_lost_its_place(self, scheduling_class: SchedulingClass, dispatched_utc: float) -> bool:
+    def would_exceed_limit_if_reopened(self, scheduling_class: SchedulingClass, dispatched_utc: float) -> bool:
         """Whether reopening an attempt would exceed one of its limits, or the `max_concurrent` of its queue.
 
         A queue that was reconfigured after the dispatch is ignored, because a lowered limit only holds back new starts.
@@ -192,43 +196,46 @@ class SchedulingPolicy:
         if self._exhausted_limit(scheduling_class) is not None:
             return True
         queue = scheduling_class.queue
-        max_concurrent = self.queues.get(queue, NORMAL).max_concurrent
+        max_concurrent = self.queues.get(queue, DEFAULT_QUEUE_SETTINGS).max_concurrent
         if max_concurrent is None or self._queues_changed_utc[queue] > dispatched_utc:
             return False
         return self.in_use["queue", queue] >= max_concurrent
 
-    def beyond_user_max(self, scheduling_class: SchedulingClass, *, even_alone: bool = False) -> str:
+    def exceeded_user_max(self, scheduling_class: SchedulingClass, *, ignore_held: bool = False) -> str:
         """Return the resource whose `user_max` the owner would exceed with one more task of this class, or ""."""
         self._apply_pending_counts()
-        held = () if even_alone else self._open_attempts.get(scheduling_class.owner, Counter()).items()
-        for name, most in self.user_max.items():
-            wanted = self._amount_for_user_max(scheduling_class, name)
-            if wanted and wanted + sum(count * self._amount_for_user_max(other, name) for other, count in held) > most:
+        held = () if ignore_held else self._open_attempts.get(scheduling_class.owner, Counter()).items()
+        for name, maximum in self.user_max.items():
+            requested = self._amount_for_user_max(scheduling_class, name)
+            if (
+                requested
+                and requested + sum(count * self._amount_for_user_max(other, name) for other, count in held) > maximum
+            ):
                 return name
         return ""
 
     def is_too_large(self, scheduling_class: SchedulingClass, capacity: Mapping[str, int]) -> bool:
         """Whether an exclusive task would exceed `user_max` on a worker with this capacity."""
-        if scheduling_class.may_give_way and self._has_preemption:
+        if scheduling_class.is_preemptible and self._has_preemption:
             return False  # Preemptible tasks are exempt from `user_max`.
         return any(capacity.get(name, 0) > self.user_max.get(name, inf) for name in ("cpus", "gpus"))
 
     def check_user_max(self, spec: TaskSpec) -> None:
         """Raise InvalidRequest if the task alone exceeds `user_max`, and so could never start."""
-        if name := self.beyond_user_max(SchedulingClass(spec), even_alone=True):
-            raise InvalidRequest(f"the task requests too many resources: {self.user_max_text(name)}")
+        if name := self.exceeded_user_max(SchedulingClass(spec), ignore_held=True):
+            raise InvalidRequest(f"the task requests too many resources: {self.describe_user_max(name)}")
 
-    def user_max_text(self, name: str) -> str:
+    def describe_user_max(self, name: str) -> str:
         """Return a human-readable description of the `user_max` setting for a resource."""
-        most = self.user_max[name] // THOUSANDTHS_PER_UNIT
-        exception = ", not counting preemptible tasks (--resume)" if self._has_preemption else ""
-        return f"one user may hold at most {most} {name} (user_max){exception}"
+        maximum = self.user_max[name] // MILLI_PER_UNIT
+        exemption = ", not counting preemptible tasks (--resume)" if self._has_preemption else ""
+        return f"one user may hold at most {maximum} {name} (user_max){exemption}"
 
     def _amount_for_user_max(self, scheduling_class: SchedulingClass, name: str) -> int:
         """Return how much of resource `name` one task of this class counts toward `user_max`."""
-        if scheduling_class.is_notify or (scheduling_class.may_give_way and self._has_preemption):
+        if scheduling_class.is_notify or (scheduling_class.is_preemptible and self._has_preemption):
             return 0
-        amounts = {"slots": THOUSANDTHS_PER_UNIT, "cpus": THOUSANDTHS_PER_UNIT, **dict(scheduling_class.needs)}
+        amounts = {"slots": MILLI_PER_UNIT, "cpus": MILLI_PER_UNIT, **dict(scheduling_class.needs)}
         amount = amounts.get(name, 0)
         if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
             return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
@@ -236,15 +243,18 @@ class SchedulingPolicy:
 
     def priority(self, scheduling_class: SchedulingClass) -> int:
         """Return the priority of this class's queue."""
-        return self.queues.get(scheduling_class.queue, NORMAL).priority
+        return self.queues.get(scheduling_class.queue, DEFAULT_QUEUE_SETTINGS).priority
 
     def has_higher_priority(self, task: Task, other: Task) -> bool:
         """Whether `task` is scheduled before `other`, regardless of their ages and their owners' shares."""
         spec = task.spec
         if spec.queue != other.spec.queue:
-            lead = self.queues.get(spec.queue, NORMAL).priority - self.queues.get(other.spec.queue, NORMAL).priority
-            if lead:
-                return lead > 0
+            priority_difference = (
+                self.queues.get(spec.queue, DEFAULT_QUEUE_SETTINGS).priority
+                - self.queues.get(other.spec.queue, DEFAULT_QUEUE_SETTINGS).priority
+            )
+            if priority_difference:
+                return priority_difference > 0
         if self.is_fair and spec.owner != other.spec.owner:
             return False
         return spec.priority > other.spec.priority

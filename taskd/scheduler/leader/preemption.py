@@ -14,10 +14,10 @@ from math import ceil, inf
 
 from taskd.core.effects import Log
 from taskd.core.tasks.class_queue import ClassQueue, Rank, rank_of
-from taskd.core.tasks.devices import WHOLE_DEVICE, share_of
+from taskd.core.tasks.devices import WHOLE_DEVICE, per_device_share
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import RUNNING, THOUSANDTHS_PER_UNIT
+from taskd.core.tasks.spec import MILLI_PER_UNIT, RUNNING
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptKey, Preempt, id_text
 from taskd.scheduler.context import LeaderContext
@@ -46,35 +46,35 @@ class Preemption:
 
     def tick(self, now_utc: float) -> None:
         """Preempt tasks as needed. Called once a second while the leader is dispatching."""
-        resuming = self._resuming_tasks()
-        self._stopping = [task for tasks in resuming.values() for task in tasks if task.stopped_because]
+        preemptible = self._preemptible_tasks()
+        self._stopping = [task for tasks in preemptible.values() for task in tasks if task.preemption_reason]
         self._rules.reservations.unpin_idle()
         stoppable = {
-            worker: [it for it in tasks if self._may_be_stopped(it, now_utc)] for worker, tasks in resuming.items()
+            worker: [it for it in tasks if self._can_preempt(it, now_utc)] for worker, tasks in preemptible.items()
         }
         for worker, tasks in stoppable.items():
-            if worker.offer.closed_by == "hours":
-                self._mark_for_stop(tasks, f"it was preempted because the hours of {worker.name} ended")
+            if worker.offer.unavailable_code == "hours":
+                self._mark_preempted(tasks, f"it was preempted because the hours of {worker.name} ended")
         if stoppable and self._context.settings.preemption and self._policy.is_fair:
-            self._make_room(stoppable, now_utc)
+            self._preempt_for_starved_task(stoppable, now_utc)
         self._send_stops()
 
-    def _resuming_tasks(self) -> dict[KnownWorker, list[Task]]:
+    def _preemptible_tasks(self) -> dict[KnownWorker, list[Task]]:
         """Return the resumable tasks that hold a slot, grouped by connected worker."""
-        resuming = {}
+        preemptible = {}
         for worker in self._registry:
             if not worker.is_connected:
                 continue
-            tasks = [task for task in worker.at_work if _class_of(task).may_give_way]
+            tasks = [task for task in worker.active_tasks if _class_of(task).is_preemptible]
             if tasks:
-                resuming[worker] = tasks
-        return resuming
+                preemptible[worker] = tasks
+        return preemptible
 
     def on_registered(self, worker: KnownWorker) -> None:
         """Arrange to resend this worker's preemption requests, which may have been lost with its last connection."""
         self._stops_sent.difference_update(task.key for task in worker.assigned.values())
 
-    def why_not_yet(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
+    def explain_delay(self, task: Task, holders: Sequence[Task], now_utc: float) -> str:
         """Explain why the running `holders` are not preempted for this task: preemption is off or they are still
         exempt.
 
@@ -83,20 +83,22 @@ class Preemption:
         if not self._policy.is_fair or task.scheduling_class is None or task.needs_whole_machine:
             return ""
         self._registry.count_totals()
-        resuming = [it for it in holders if _class_of(it).may_give_way][:SEARCHED_TASKS_MAX]
-        allowed = [it for it in resuming if self._is_fair(task, [it])]
-        if not allowed or any(it.stopped_because for it in allowed):
+        preemptible = [it for it in holders if _class_of(it).is_preemptible][:SEARCHED_TASKS_MAX]
+        allowed = [it for it in preemptible if self._is_fair(task, [it])]
+        if not allowed or any(it.preemption_reason for it in allowed):
             return ""
         if not self._context.settings.preemption:
             return "their tasks are not preempted because [scheduler] preemption is off"
-        left_s = min(map(self._exempt_until_utc, allowed)) - now_utc
-        return f"their tasks may be preempted in {ceil(left_s / 60)} min at the earliest" if left_s > 0 else ""
+        remaining_s = min(map(self._exempt_until_utc, allowed)) - now_utc
+        return (
+            f"their tasks may be preempted in {ceil(remaining_s / 60)} min at the earliest" if remaining_s > 0 else ""
+        )
 
-    def _may_be_stopped(self, task: Task, now_utc: float) -> bool:
+    def _can_preempt(self, task: Task, now_utc: float) -> bool:
         """Whether the task's program itself is running, is not already being preempted, and is no longer exempt."""
         is_in_phase = task.progress is not None and bool(task.progress.phase)
         is_program_running = task.state is RUNNING and not is_in_phase
-        return is_program_running and not task.stopped_because and now_utc >= self._exempt_until_utc(task)
+        return is_program_running and not task.preemption_reason and now_utc >= self._exempt_until_utc(task)
 
     def _exempt_until_utc(self, task: Task) -> float:
         """Return the time until which a running task is exempt from preemption.
@@ -104,13 +106,13 @@ class Preemption:
         The exemption doubles after each preemption, so a program that rarely checkpoints still reaches its next
         checkpoint.
         """
-        stops = sum(1 for attempt in task.record.attempts if attempt.stopped_because)
+        stops = sum(1 for attempt in task.record.attempts if attempt.preemption_reason)
         return task.changed_s + self._context.settings.preemption_exempt_s * 2.0**stops
 
-    def _mark_for_stop(self, tasks: list[Task], reason: str) -> None:
+    def _mark_preempted(self, tasks: list[Task], reason: str) -> None:
         """Record in each task's row that it is being preempted. `_send_stops` sends the requests."""
         for task in tasks:
-            task.record.attempts[-1].stopped_because = reason
+            task.record.attempts[-1].preemption_reason = reason
             self._context.outbox.amend(task)
             self._context.outbox.after_durable(
                 Log("info", "task preempted", {"task": id_text(task.id), "reason": reason})
@@ -127,7 +129,7 @@ class Preemption:
 
     # -- Fair-share preemption -----------------------------------------------------------------------------------------
 
-    def _make_room(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
+    def _preempt_for_starved_task(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
         """Free capacity for one starved task on the worker that needs the fewest victims, and reserve that worker."""
         self._registry.count_totals()
         class_queue = self._next_to_search(now_utc)
@@ -135,48 +137,52 @@ class Preemption:
         if class_queue is None or task is None:
             return
         reservations = self._rules.reservations
-        workers = list(reservations.pinnable(task, stoppable))
+        workers = list(reservations.pinnable_workers(task, stoppable))
         self._context.common.random.shuffle(workers)
         choices: dict[KnownWorker, list[Task]] = {}
         searched = 0
         # Workers with a preemption in progress sort last, so they are popped first.
-        workers.sort(key=lambda worker: any(other.stopped_because for other in worker.at_work))
+        workers.sort(key=lambda worker: any(other.preemption_reason for other in worker.active_tasks))
         while workers and searched < SEARCHED_TASKS_MAX:
             worker = workers.pop()
             searched += worker.slots_taken
-            if (victims := self._victims(task, worker, stoppable[worker])) is not None:
+            if (victims := self._choose_victims(task, worker, stoppable[worker])) is not None:
                 choices[worker] = victims
         if choices:
             best = min(choices, key=lambda worker: (len(choices[worker]), worker.node_id))
             reservations.pin(class_queue, best)
-            self._mark_for_stop(choices[best], f"it was preempted by a task owned by {task.spec.owner}")
+            self._mark_preempted(choices[best], f"it was preempted by a task owned by {task.spec.owner}")
 
     def _next_to_search(self, now_utc: float) -> ClassQueue | None:
         """Pick the next starved class queue to preempt for: round-robin over owners, then over their queues."""
-        starved = self._starved(now_utc)
-        last: dict[ClassQueue | str, int] = {}  # last search number, by class queue and by owner
+        starved = self._starved_queues(now_utc)
+        last_search: dict[ClassQueue | str, int] = {}  # last search number, by class queue and by owner
         for class_queue in starved:
             for key in (class_queue, class_queue.scheduling_class.owner):
-                last[key] = self._last_search.get(key, 0)
+                last_search[key] = self._last_search.get(key, 0)
 
-        def turn_of(class_queue: ClassQueue) -> tuple[int, int, Rank]:
-            return last[class_queue.scheduling_class.owner], last[class_queue], rank_of(starved[class_queue])
+        def search_order(class_queue: ClassQueue) -> tuple[int, int, Rank]:
+            return (
+                last_search[class_queue.scheduling_class.owner],
+                last_search[class_queue],
+                rank_of(starved[class_queue]),
+            )
 
-        chosen = min(starved, key=turn_of, default=None)
+        chosen = min(starved, key=search_order, default=None)
         if chosen is not None:
             self._search_count += 1
-            last[chosen] = self._search_count
-            last[chosen.scheduling_class.owner] = self._search_count
-        self._last_search = last
+            last_search[chosen] = self._search_count
+            last_search[chosen.scheduling_class.owner] = self._search_count
+        self._last_search = last_search
         return chosen
 
-    def _starved(self, now_utc: float) -> dict[ClassQueue, Task]:
+    def _starved_queues(self, now_utc: float) -> dict[ClassQueue, Task]:
         """Return the class queues that qualify for preemption, each with its first task.
 
         That task must have waited long enough and be blocked only by capacity, and its owner must have a smaller share
         than some other owner.
         """
-        greatest_share = max(map(self._policy.share, self._policy.by_owner), default=0.0)
+        greatest_share = max(map(self._policy.share, self._policy.usage_by_owner), default=0.0)
         starved = {}
         for class_queue in self._queue.stuck:
             task = class_queue.first()
@@ -185,11 +191,11 @@ class Preemption:
             if now_utc - task.changed_s < self._context.settings.preemption_wait_s:
                 continue
             another_owner_has_more = self._policy.share(task.spec.owner) < greatest_share
-            if another_owner_has_more and self._rules.reservations.lacks_only_room(class_queue):
+            if another_owner_has_more and self._rules.reservations.needs_only_capacity(class_queue):
                 starved[class_queue] = task
         return starved
 
-    def _victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
+    def _choose_victims(self, task: Task, worker: KnownWorker, stoppable: list[Task]) -> list[Task] | None:
         """Return the tasks to preempt on this worker so that `task` fits, or None if that is impossible.
 
         The largest are chosen first, which minimizes the count when a single resource is short. The list is empty if
@@ -198,22 +204,22 @@ class Preemption:
         if worker.saturated_service(task.spec.type) is not None:
             return None
         allowed = [candidate for candidate in stoppable if self._is_fair(task, [candidate])]
-        staying = [other for other in worker.at_work if not other.stopped_because]
-        is_stopping_any = len(staying) < len(worker.at_work)
+        remaining = [other for other in worker.active_tasks if not other.preemption_reason]
+        is_stopping_any = len(remaining) < len(worker.active_tasks)
         if not allowed and not is_stopping_any:
             return None
-        shortfall = self._shortfall(task, worker, staying)
-        devices = _DeviceNeed(task, worker, staying, allowed)
+        shortfall = self._shortfall(task, worker, remaining)
+        devices = _DeviceNeed(task, worker, remaining, allowed)
         held_by = {candidate: self._amounts(candidate, worker) for candidate in allowed}
 
-        def order(candidate: Task) -> tuple[float, float]:
+        def victim_rank(candidate: Task) -> tuple[float, float]:
             """Sort key, highest for the best victim: how much of the shortfall it frees, then its start time."""
             usefulness = sum(min(1.0, held_by[candidate][name] / amount) for name, amount in shortfall.items())
             return usefulness, candidate.changed_s  # The youngest attempt has the least work to lose.
 
         victims: list[Task] = []
         freed = Counter[str]()
-        for candidate in sorted(allowed, key=order, reverse=True):
+        for candidate in sorted(allowed, key=victim_rank, reverse=True):
             useful = set(held_by[candidate] & (shortfall - freed))
             if devices.shortfall(victims):  # A freed share then helps only on a device that the task can use.
                 useful -= devices.amounts.keys()
@@ -230,16 +236,16 @@ class Preemption:
 
     def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
         """Return the resources that the task would be missing alongside `others`; empty if it fits."""
-        wanted = self._amounts(task, worker)
-        taken = sum((self._amounts(other, worker) for other in worker.one_for_each_slot(others)), Counter[str]())
+        required = self._amounts(task, worker)
+        taken = sum((self._amounts(other, worker) for other in worker.slot_holders(others)), Counter[str]())
         offered = {**worker.offer.capacity, "slots": worker.offer.slots}
-        return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in wanted.items()})
+        return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in required.items()})
 
     def _amounts(self, task: Task, worker: KnownWorker) -> Counter[str]:
         """Return the slots and resources that a task uses on this worker, including its memory estimate."""
-        amounts = Counter(worker.amounts(_class_of(task)))
+        amounts = Counter(worker.resource_amounts(_class_of(task)))
         amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
-        amounts["memory"] = amounts["memory"] or THOUSANDTHS_PER_UNIT * self._rules.memory.need(task, worker)
+        amounts["memory"] = amounts["memory"] or MILLI_PER_UNIT * self._rules.memory.expected_bytes(task, worker)
         return +amounts
 
     def _is_fair(self, task: Task, victims: Sequence[Task]) -> bool:
@@ -251,16 +257,16 @@ class Preemption:
         victim = victims[-1]
         if self._policy.priority(_class_of(victim)) > self._policy.priority(_class_of(task)):
             return False
-        giver = victim.spec.owner
-        taker = task.spec.owner
+        victim_owner = victim.spec.owner
+        waiting_owner = task.spec.owner
         total_memory = self._policy.totals.get("memory") or inf
-        memory_share = THOUSANDTHS_PER_UNIT * self._rules.memory.estimate(task) / total_memory
-        taker_share_after = max(self._share(taker, plus=[task]), memory_share)
+        memory_share = MILLI_PER_UNIT * self._rules.memory.estimate(task) / total_memory
+        waiting_share_after = max(self._share(waiting_owner, plus=[task]), memory_share)
         # The first condition stops equal-share owners from repeatedly preempting each other over a minor resource.
         return (
-            self._share(giver) > self._share(taker)
-            and taker_share_after < 1
-            and taker_share_after <= self._share(giver, without=victims)
+            self._share(victim_owner) > self._share(waiting_owner)
+            and waiting_share_after < 1
+            and waiting_share_after <= self._share(victim_owner, without=victims)
         )
 
     def _share(self, owner: str, plus: Sequence[Task] = (), without: Sequence[Task] = ()) -> float:
@@ -273,15 +279,15 @@ class Preemption:
 class _DeviceNeed:
     """Computes a waiting task's shortfall on one worker's devices, such as GPUs."""
 
-    def __init__(self, task: Task, worker: KnownWorker, staying: list[Task], stoppable: list[Task]) -> None:
+    def __init__(self, task: Task, worker: KnownWorker, remaining: list[Task], stoppable: list[Task]) -> None:
         self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
         self._devices = worker.device_layout.devices
-        self._loads = worker.device_layout.loads_of(staying)
+        self._loads = worker.device_layout.loads_of(remaining)
         # Ignore each device on which the task would not fit even after all possible preemptions.
-        unavoidable = worker.device_layout.loads_of(set(staying).difference(stoppable))
+        unavoidable = worker.device_layout.loads_of(set(remaining).difference(stoppable))
         for resource, amount in self.amounts.items():
             for name, used in unavoidable.used[resource].items():
-                if used + share_of(amount) > WHOLE_DEVICE:
+                if used + per_device_share(amount) > WHOLE_DEVICE:
                     del self._loads.used[resource][name]
 
     def shortfall(self, victims: list[Task]) -> int:

@@ -31,47 +31,47 @@ def may_prefetch(task: Task, worker: KnownWorker, rules: PlacementRules, policy:
     return rules.breakers.may_prefetch(task, worker)
 
 
-def prefetched(worker: KnownWorker) -> list[Task]:
+def prefetched_tasks(worker: KnownWorker) -> list[Task]:
     """Return the unrecalled tasks that may be waiting on the worker for a slot or resource."""
     if worker.slots_taken <= worker.offer.slots and not worker.is_overcommitted:
         return []
-    return [task for task in worker.not_begun if not task.is_recalled]
+    return [task for task in worker.unstarted_tasks if not task.is_recalled]
 
 
-def patience_s(task: Task, now_utc: float) -> float:
+def time_until_recall_s(task: Task, now_utc: float) -> float:
     """Return how much longer a prefetched task may wait on its worker."""
     waited_s = abs(now_utc - task.record.attempts[-1].dispatched_utc)  # The clock may have been set back.
     return RECALL_WAITED_S - waited_s
 
 
-def misplaced(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator[tuple[KnownWorker, list[Task]]]:
+def misplaced_tasks(workers: Iterable[KnownWorker], rules: PlacementRules) -> Iterator[tuple[KnownWorker, list[Task]]]:
     """Yield each worker with its queued tasks that another worker could start immediately."""
     idle: list[KnownWorker] = []
     idle_slots = 0
-    crowded: list[KnownWorker] = []
+    overloaded: list[KnownWorker] = []
     for worker in workers:
-        if worker.may_take:
+        if worker.is_available:
             free = worker.offer.slots - worker.slots_taken
             if free > 0:
                 idle.append(worker)
                 idle_slots += free
             if free < 0 or worker.has_throttled_calls:
-                crowded.append(worker)
-    for worker in crowded:
+                overloaded.append(worker)
+    for worker in overloaded:
         if not idle_slots:
             return
         waiting = [task for task in worker.backlog if task.state is ASSIGNED and not task.is_recalled]
-        tasks = [task for task in waiting if _is_sooner_elsewhere(task, idle, rules)]
+        tasks = [task for task in waiting if _would_start_sooner_elsewhere(task, idle, rules)]
         tasks = tasks[-idle_slots:]
         idle_slots -= len(tasks)
         if tasks:
             yield worker, tasks
 
 
-def _is_sooner_elsewhere(task: Task, idle: list[KnownWorker], rules: PlacementRules) -> bool:
+def _would_start_sooner_elsewhere(task: Task, idle: list[KnownWorker], rules: PlacementRules) -> bool:
     """Whether an idle worker could start this waiting task now, and the task is long enough to be worth moving."""
     scheduling_class = task.scheduling_class
     assert scheduling_class is not None
     if (scheduling_class.mean_s or 0.0) < RECALL_TASK_S_MIN:
         return False
-    return any(worker.could_start(scheduling_class) and rules.rule_against(task, worker) is None for worker in idle)
+    return any(worker.could_start(scheduling_class) and rules.blocking_rule(task, worker) is None for worker in idle)

@@ -12,10 +12,10 @@ from collections.abc import Callable, Container
 from functools import partial
 from math import inf
 
-from taskd.core.effects import ReadOld
+from taskd.core.effects import ReadExpired
 from taskd.core.events import IdsRead
-from taskd.core.tasks.arrays import NUMBER_MAX, array_prefix_of, entry_id, is_array, is_entry
-from taskd.core.tasks.id_times import last_id_of
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.id_times import max_id_at
 from taskd.core.tasks.sweeps import Sweep
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.context import LeaderContext
@@ -45,15 +45,15 @@ class Purger:
         retention: Retention,
         is_in_use: Callable[[bytes], bool],
         is_merging: Callable[[], bool],
-        is_all_here: Callable[[float], bool],
+        has_all_commits: Callable[[float], bool],
     ) -> None:
         self._context = context
         self._retention = retention
         self._is_in_use = is_in_use
         self._is_merging = is_merging
-        self._is_all_here = is_all_here
+        self._has_all_commits = has_all_commits
         self._purged_up_to: bytes | None = None  # None between passes
-        self._read_all_at = -inf  # when the last pass over all IDs started
+        self._full_pass_at = -inf  # when the last pass over all IDs started
         self._reviewed_at = -inf  # when the last review started
         self._review: HistoryReview | None = None
         self._is_review_reading = False
@@ -61,11 +61,11 @@ class Purger:
     def step(self, on_more: Callable[[float], None], now: float) -> None:
         """Run one step of the purge and one of the history review. Each calls `on_more` if it has work left."""
         if self._context.settings.finished_age_max_s and not self._is_merging():
-            self._purge_some(on_more, now)
-            if not self._is_review_reading and self._is_all_here(now):
-                self._review_some(on_more, now)
+            self._purge_step(on_more, now)
+            if not self._is_review_reading and self._has_all_commits(now):
+                self._review_step(on_more, now)
 
-    def _review_some(self, on_more: Callable[[float], None], now: float) -> None:
+    def _review_step(self, on_more: Callable[[float], None], now: float) -> None:
         """Run one step of the history review, which unmarks old retained tasks. Start a new review if one is due."""
         if self._review is None:
             if now < self._reviewed_at + self._context.settings.review_wait_s:
@@ -76,7 +76,7 @@ class Purger:
 
         def on_step(now: float) -> None:
             self._is_review_reading = False
-            if review.is_over:
+            if review.is_done:
                 self._review = None
             else:
                 on_more(now)
@@ -89,13 +89,13 @@ class Purger:
 
         A pass normally starts one day before the cutoff `before_utc`. Once a day it starts from the first ID.
         """
-        day_s = self._context.settings.review_wait_s
-        if now < self._read_all_at + day_s:
-            return last_id_of(before_utc - day_s)
-        self._read_all_at = now
+        review_interval_s = self._context.settings.review_wait_s
+        if now < self._full_pass_at + review_interval_s:
+            return max_id_at(before_utc - review_interval_s)
+        self._full_pass_at = now
         return b""
 
-    def _purge_some(self, on_more: Callable[[float], None], now: float) -> None:
+    def _purge_step(self, on_more: Callable[[float], None], now: float) -> None:
         """Read the next page of old tasks and delete those that can be purged. Call `on_more` if more pages follow."""
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
@@ -107,7 +107,7 @@ class Purger:
             ids = event.ids
             after = event.after
             # One ID per array (the last) is enough to find its sweep.
-            members = list({array_prefix_of(id): id for id in ids if _is_in_sweep(id)}.values())
+            members = list({array_task_id_prefix(id): id for id in ids if _is_in_sweep(id)}.values())
             if len(members) > ARRAYS_MAX:
                 del members[ARRAYS_MAX:]
                 after = members[-1]
@@ -119,24 +119,24 @@ class Purger:
             if self._is_merging():
                 return
             kept = self._kept_prefixes(arrays, before_utc)
-            ids = [id for id in ids if not self._must_stay(id, kept)]
+            ids = [id for id in ids if not self._must_keep(id, kept)]
             if ids:
                 self._context.outbox.purge(ids)
-            if after and is_entry(after) and array_prefix_of(after) in kept:
+            if after and is_array_task(after) and array_task_id_prefix(after) in kept:
                 # Skip the rest of a kept array, because purging an array must start at its first task.
-                after = entry_id(after, NUMBER_MAX)
+                after = array_task_id(after, ARRAY_INDEX_MAX)
             self._purged_up_to = after
             if after is not None:
                 on_more(now)
 
         start = self._purged_up_to
-        self._context.read(lambda call: ReadOld(call, before_utc, old_commits, start), on_old_ids)
+        self._context.read(lambda call: ReadExpired(call, before_utc, old_commits, start), on_old_ids)
 
-    def _must_stay(self, task_id: bytes, kept_prefixes: Container[bytes]) -> bool:
+    def _must_keep(self, task_id: bytes, kept_prefixes: Container[bytes]) -> bool:
         """Whether an old task is still in use, or belongs to an array that is kept."""
         if self._is_in_use(task_id):
             return True
-        return _is_in_sweep(task_id) and array_prefix_of(task_id) in kept_prefixes
+        return _is_in_sweep(task_id) and array_task_id_prefix(task_id) in kept_prefixes
 
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
         """Return the array ID prefixes of all sweeps that must be kept."""
@@ -146,10 +146,10 @@ class Purger:
             is_old = row.finished_s < before_utc and self._retention.may_be_purged(row)
             if (not is_old or self._is_in_use(row.id)) and row.id not in visited:
                 sweep = Sweep(row.id, arrays)
-                kept.update(array_prefix_of(part.id) for part in sweep.parts)
-                visited.update(part.id for part in sweep.own_parts)
+                kept.update(array_task_id_prefix(part.id) for part in sweep.arrays)
+                visited.update(part.id for part in sweep.own_arrays)
         return kept
 
 
 def _is_in_sweep(task_id: bytes) -> bool:
-    return is_array(task_id) or is_entry(task_id)
+    return is_array(task_id) or is_array_task(task_id)

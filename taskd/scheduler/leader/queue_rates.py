@@ -21,7 +21,7 @@ class RateLimits:
         self._rates: dict[str, float] | None = None  # tasks per second, by queue; None before the first `set_rates`
         self._now = 0.0
         self._next_at: dict[str, float] = {}
-        self._stopped_queues: dict[str, None] = {}
+        self._throttled_queues: dict[str, None] = {}
         self._unsent = Counter[str]()
         self._placed: list[str] = []
 
@@ -31,25 +31,25 @@ class RateLimits:
         self._rates = rates
         for queue, rate in rates.items():
             interval_ends_at = now + 1 / rate
-            before = interval_ends_at if is_new_leader else self._next_at.get(queue, now)
-            self._next_at[queue] = min(before, interval_ends_at)
+            previous_at = interval_ends_at if is_new_leader else self._next_at.get(queue, now)
+            self._next_at[queue] = min(previous_at, interval_ends_at)
         self._next_at = {queue: self._next_at[queue] for queue in rates}
-        self._stopped_queues = dict.fromkeys(rates)
+        self._throttled_queues = dict.fromkeys(rates)
 
-    def is_stopped(self, queue: str) -> bool:
-        return queue in self._stopped_queues
+    def is_throttled(self, queue: str) -> bool:
+        return queue in self._throttled_queues
 
     def take_due(self, now: float) -> list[str]:
         """Unthrottle and return the queues that may now dispatch a task. Call before each placement round."""
         self._now = now
-        due = [queue for queue in self._stopped_queues if self._may_hand_out(queue)]
+        due = [queue for queue in self._throttled_queues if self._can_dispatch(queue)]
         for queue in due:
-            del self._stopped_queues[queue]
+            del self._throttled_queues[queue]
         return due
 
     def next_deadline(self) -> float | None:
         """Return when `take_due` will next return a queue, ignoring queues that are waiting for `on_sent`."""
-        return min((at for queue in self._stopped_queues if (at := self._next_at[queue]) > self._now), default=None)
+        return min((at for queue in self._throttled_queues if (at := self._next_at[queue]) > self._now), default=None)
 
     def on_placed(self, queue: str) -> None:
         """Count a placed task, and throttle its queue if the next task is not due yet."""
@@ -57,8 +57,8 @@ class RateLimits:
             self._next_at[queue] = max(self._next_at[queue], self._now - LATENESS_S) + 1 / self._rates[queue]
             self._unsent[queue] += 1
             self._placed.append(queue)
-            if not self._may_hand_out(queue):
-                self._stopped_queues[queue] = None
+            if not self._can_dispatch(queue):
+                self._throttled_queues[queue] = None
 
     def take_placed(self) -> list[str]:
         """Return the queue name of each task placed since the last call. Pass the list to `on_sent` later."""
@@ -76,9 +76,9 @@ class RateLimits:
             if queue in queues:
                 self._next_at[queue] = max(self._next_at[queue], now - UNSENT_S + 1 / rate)
                 if self._next_at[queue] > now:
-                    self._stopped_queues[queue] = None
+                    self._throttled_queues[queue] = None
 
-    def _may_hand_out(self, queue: str) -> bool:
+    def _can_dispatch(self, queue: str) -> bool:
         """Whether this queue's next task is due and not too many of its tasks are still awaiting their commit."""
         assert self._rates is not None
         return self._next_at[queue] <= self._now and self._unsent[queue] < max(1.0, self._rates[queue] * UNSENT_S)

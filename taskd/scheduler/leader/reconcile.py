@@ -6,8 +6,8 @@ attempt that is not its task's open attempt is cancelled, unless adoption.py let
 
 from __future__ import annotations
 
-from taskd.core.effects import Forged
-from taskd.core.tasks.arrays import is_entry
+from taskd.core.effects import ReportForgery
+from taskd.core.tasks.arrays import is_array_task
 from taskd.core.tasks.spec import Attempt, TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptKey, AttemptProgress, Cancel, TaskRow
@@ -41,9 +41,9 @@ class Reconciler:
         unwanted = []
         forged = []
         worker.foreign_attempts = {}
-        orphans = self._decide_orphans(worker, held, now)
+        orphans = self._resolve_orphans(worker, held, now)
         keys = dict.fromkeys(key for key in held if key not in orphans)
-        genuine = set(
+        verified = set(
             self._context.common.signer.verified_keys(
                 key for key in keys if self._lifecycle.task_of_open_attempt(key) is None
             )
@@ -52,7 +52,7 @@ class Reconciler:
             if self._lifecycle.task_of_open_attempt(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
-            elif key not in genuine:
+            elif key not in verified:
                 forged.append(key)
             elif self._outbox.version_vector.covers(key.commit_id):
                 unwanted.append(key)
@@ -60,16 +60,16 @@ class Reconciler:
                 task = self.tasks.get(key.task_id)
                 if task is not None and task.attempt(key) is not None:
                     unwanted.append(key)  # The attempt was abandoned in the merge with its leader.
-                elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
+                elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_requested:
                     self._lifecycle.adopt_attempt(task, key, worker.node_id, self._context.utc(now))
                     worker.assign(task)
                 else:
                     worker.foreign_attempts[key] = None
         if forged:
-            self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
+            self._outbox.after_durable(ReportForgery(worker.node_id, "Register", forged[0], len(forged)))
         self._cancel_on_worker(worker, unwanted)
 
-    def _decide_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
+    def _resolve_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
         """Adopt or stop the orphans among the attempts that a worker holds, and return their keys."""
         keys: set[AttemptKey] = set()
         for key in held:
@@ -88,9 +88,9 @@ class Reconciler:
         cancelled = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is not None)
         if cancelled:
             self._outbox.send(worker.node_id, Cancel(term, cancelled))
-        given_up = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is None)
-        if given_up:
-            self._outbox.send(worker.node_id, Cancel(term, given_up, is_given_up=True))
+        abandoned = tuple(key for key in keys if self._lifecycle.task_of_open_attempt(key) is None)
+        if abandoned:
+            self._outbox.send(worker.node_id, Cancel(term, abandoned, is_abandoned=True))
 
     # -- Rows received from other schedulers ---------------------------------------------------------------------------
 
@@ -99,33 +99,35 @@ class Reconciler:
         task = self.tasks.get(task_id)
         return task.row(self._outbox.commit_id) if task is not None else None
 
-    def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
+    def adopt(self, row: TaskRow, local_row: TaskRow | None, now: float) -> None:
         """Apply the merged `row`. `local_row` is the task's row before the merge, if it had one."""
         now_utc = self._context.utc(now)
-        if mine is not None:
-            if row.job_number != mine.job_number:  # A normal update would not write the spec.
-                self._outbox.write_received_rows([row.at(self._outbox.commit_id)])
-            self._lifecycle.task_cache.load_back(mine)
-            if mine.finished_s and is_entry(mine.id):
-                self._lifecycle.task_cache.array_counts.remove_entry(mine.id, TaskState(mine.state))
-        before = self._release_from_worker(row.id)
-        ours = before.record.open_attempt if before is not None else None
-        progress = before.progress if before is not None else None
-        task = self._lifecycle.adopt(row, is_new=mine is None, now_utc=now_utc)
+        if local_row is not None:
+            if row.job_number != local_row.job_number:  # A normal update would not write the spec.
+                self._outbox.write_received_rows([row.with_commit_id(self._outbox.commit_id)])
+            self._lifecycle.task_cache.load_back(local_row)
+            if local_row.finished_s and is_array_task(local_row.id):
+                self._lifecycle.task_cache.array_counts.remove_task(local_row.id, TaskState(local_row.state))
+        previous = self._release_from_worker(row.id)
+        local_attempt = previous.record.open_attempt if previous is not None else None
+        progress = previous.progress if previous is not None else None
+        task = self._lifecycle.adopt(row, is_new=local_row is None, now_utc=now_utc)
         task.progress = None
         if task.key is not None:
-            was_open_here = ours is not None and ours.key(task.id) == task.key
+            was_open_here = local_attempt is not None and local_attempt.key(task.id) == task.key
             self._assign_or_lose(task, task.key, now_utc, was_open_here=was_open_here)
-        if ours is None:
+        if local_attempt is None:
             self._adoption.decide(task, now)
         else:
-            self._reconcile_own_attempt(task, ours, progress, now)
+            self._reconcile_local_attempt(task, local_attempt, progress, now)
 
-    def _reconcile_own_attempt(self, task: Task, ours: Attempt, progress: AttemptProgress | None, now: float) -> None:
+    def _reconcile_local_attempt(
+        self, task: Task, local_attempt: Attempt, progress: AttemptProgress | None, now: float
+    ) -> None:
         """Keep or stop the attempt that was open on this leader before a merge. If kept, restore its `progress`."""
-        key = ours.key(task.id)
-        worker = self._registry.get_or_add(ours.worker)
-        if worker.is_connected and task.spec.type == "command" and not ours.started_utc:
+        key = local_attempt.key(task.id)
+        worker = self._registry.get_or_add(local_attempt.worker)
+        if worker.is_connected and task.spec.type == "command" and not local_attempt.started_utc:
             worker.commands.setdefault(key, None)  # The worker has not reported it yet.
         is_orphan = any(orphan.key(task.id) == key for orphan in self._adoption.orphans(task))
         self._adoption.decide(task, now)

@@ -15,13 +15,13 @@ from taskd.core.tasks.class_queue import ClassQueue, rank_of
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.task import Task
-from taskd.scheduler.leader.memory_needs import MemoryNeeds
+from taskd.scheduler.leader.memory_estimates import MemoryEstimator
 from taskd.scheduler.leader.parents import Parents
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
 # Suspect a deadlock if no task finishes on the reserved worker for this long. The timeout doubles each time for a given
 # reservation, so the holder eventually starts.
-FIRST_SUSPICION_S = 300.0
+DEADLOCK_TIMEOUT_INITIAL_S = 300.0
 
 
 class Reservation:
@@ -30,12 +30,12 @@ class Reservation:
     def __init__(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
         self.class_queue = class_queue
         self.worker = worker
-        self.limit = 1.0  # maximum load at which the worker may get the holder
+        self.load_limit = 1.0  # maximum load at which the worker may get the holder
         self.is_pinned = False  # tasks are being preempted for the holder, so it cannot be outranked or moved
         self.idle_since_utc: float | None = None  # when it started keeping waiting tasks out of a free slot
         # Tasks that were running when the worker stalled. They may be waiting for children with no running parent set.
         self._suspects: list[Task] = []
-        self._suspicion_s = FIRST_SUSPICION_S
+        self._deadlock_timeout_s = DEADLOCK_TIMEOUT_INITIAL_S
 
     @property
     def holder(self) -> Task | None:
@@ -45,21 +45,21 @@ class Reservation:
         """Whether a deadlock suspect may have submitted this task (based on timestamps) and be waiting for it."""
         return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
-    def tick(self, now_utc: float, *, keeps_tasks_away: bool) -> None:
+    def tick(self, now_utc: float, *, is_blocking_tasks: bool) -> None:
         """Track how long slots have been idle, and suspect a deadlock if no task has finished for a long time."""
         worker = self.worker
-        if not keeps_tasks_away or worker.slots_taken >= worker.offer.slots:
+        if not is_blocking_tasks or worker.slots_taken >= worker.offer.slots:
             self.idle_since_utc = None
         elif self.idle_since_utc is None:
             self.idle_since_utc = now_utc
-        elif not self._suspects and now_utc - max(self.idle_since_utc, worker.reported_utc) >= self._suspicion_s:
-            self._suspects = worker.begun
+        elif not self._suspects and now_utc - max(self.idle_since_utc, worker.reported_utc) >= self._deadlock_timeout_s:
+            self._suspects = worker.started_tasks
 
     def review_suspects(self) -> None:
         """Clear the deadlock suspects and double the timeout once any suspect has finished."""
         if any(suspect.id not in self.worker.assigned for suspect in self._suspects):
             self._suspects = []
-            self._suspicion_s *= 2
+            self._deadlock_timeout_s *= 2
 
 
 class Reservations:
@@ -70,8 +70,8 @@ class Reservations:
         queue: ReadyQueue,
         registry: WorkerRegistry,
         parents: Parents,
-        memory: MemoryNeeds,
-        barred: Callable[[Task, list[KnownWorker]], Container[int]],
+        memory: MemoryEstimator,
+        excluded_workers: Callable[[Task, list[KnownWorker]], Container[int]],
     ) -> None:
         self.by_worker: dict[KnownWorker, Reservation] = {}
         self.by_class_queue: dict[ClassQueue, Reservation] = {}
@@ -80,7 +80,7 @@ class Reservations:
         self._registry = registry
         self._parents = parents
         self._memory = memory
-        self._barred_workers = barred
+        self._excluded_workers = excluded_workers
         # State of the current placement round.
         self._skipped_classes: list[SchedulingClass] = []  # classes that were tried and did not fit
         self._claimed_workers: set[KnownWorker] = set()  # workers known to be able to run one of those classes
@@ -93,7 +93,7 @@ class Reservations:
                 return worker
         return None
 
-    def blocks(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> bool:
+    def blocks(self, task: Task, worker: KnownWorker, load_limit: float = 1.0) -> bool:
         """Whether a reservation excludes this task from this worker. `load_limit` is its class's `load_max`."""
         reservation = self.by_worker.get(worker)
         if reservation is None:
@@ -106,7 +106,7 @@ class Reservations:
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None
         load = worker.load_with_both(task.scheduling_class, holder.scheduling_class)
-        if load <= min(limit, reservation.limit) and self._memory.leaves_room(task, worker, holder):
+        if load <= min(load_limit, reservation.load_limit) and self._memory.can_backfill(task, worker, holder):
             return False
         return not self._avoids_deadlock(task, reservation)
 
@@ -115,7 +115,7 @@ class Reservations:
         worker = reservation.worker
         if any(ancestor.id in worker.assigned for ancestor in self._parents.ancestors(task)):
             return True
-        return reservation.may_be_awaited(task) and self._able_workers(task, self._registry) == [worker]
+        return reservation.may_be_awaited(task) and self._eligible_workers(task, self._registry) == [worker]
 
     def _outranks(self, task: Task, holder: Task) -> bool:
         """Whether `task` goes before `holder` regardless of owner shares.
@@ -142,32 +142,35 @@ class Reservations:
         """Release each reservation whose holder is gone or blocked, or whose worker can no longer run the holder."""
         for class_queue, reservation in list(self.by_class_queue.items()):
             holder = reservation.holder
-            if holder is None or not self._may_start(class_queue) or not self._candidates(holder, [reservation.worker]):
+            if holder is None or not self._can_start(class_queue) or not self._candidates(holder, [reservation.worker]):
                 self.release(class_queue)
                 self._queue.mark_all_fresh()
             else:
                 reservation.review_suspects()
 
-    def _may_start(self, class_queue: ClassQueue) -> bool:
+    def _can_start(self, class_queue: ClassQueue) -> bool:
         """Whether this queue's tasks could start if there were capacity."""
         scheduling_class = class_queue.scheduling_class
-        is_stopped = self._registry.policy.stopped_by(scheduling_class) is not None
-        return not is_stopped and not self._queue.is_kept_back(scheduling_class)
+        is_blocked = self._registry.policy.blocking_limit(scheduling_class) is not None
+        return not is_blocked and not self._queue.is_held_back(scheduling_class)
 
     # -- Preemption support --------------------------------------------------------------------------------------------
 
-    def lacks_only_room(self, class_queue: ClassQueue) -> bool:
+    def needs_only_capacity(self, class_queue: ClassQueue) -> bool:
         """Whether this queue's first task could start if a preemption freed capacity for it.
 
         False if a preemption is already in progress for this queue, or for a task that may exhaust a limit they share.
         """
-        wanted = class_queue.scheduling_class
-        served = (it.class_queue for it in self.by_worker.values() if it.is_pinned)
-        if any(it is class_queue or self._registry.policy.share_a_cap(wanted, it.scheduling_class) for it in served):
+        scheduling_class = class_queue.scheduling_class
+        pinned_queues = (it.class_queue for it in self.by_worker.values() if it.is_pinned)
+        if any(
+            it is class_queue or self._registry.policy.share_a_limit(scheduling_class, it.scheduling_class)
+            for it in pinned_queues
+        ):
             return False
-        return not wanted.is_notify and self._may_start(class_queue)
+        return not scheduling_class.is_notify and self._can_start(class_queue)
 
-    def pinnable(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
+    def pinnable_workers(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
         """Yield the workers that can be pinned so that capacity freed by a preemption actually goes to this task.
 
         Excludes workers that have prefetched tasks, are already pinned, or are reserved for a task that is placed
@@ -176,14 +179,16 @@ class Reservations:
         assert task.scheduling_class is not None
         policy = self._registry.policy
 
-        def turn(scheduling_class: SchedulingClass) -> tuple[int, float]:
+        def placement_order(scheduling_class: SchedulingClass) -> tuple[int, float]:
             """Sort key: higher queue priority first, then the owner with the smaller share."""
             return -policy.priority(scheduling_class), policy.share(scheduling_class.owner)
 
-        own_turn = turn(task.scheduling_class)
+        task_order = placement_order(task.scheduling_class)
         for worker in self._candidates(task, workers):
             other = self.by_worker.get(worker)
-            is_taken = other is not None and (other.is_pinned or turn(other.class_queue.scheduling_class) < own_turn)
+            is_taken = other is not None and (
+                other.is_pinned or placement_order(other.class_queue.scheduling_class) < task_order
+            )
             if not is_taken and worker.slots_taken <= worker.offer.slots:
                 yield worker
 
@@ -191,7 +196,7 @@ class Reservations:
         """Create a pinned reservation, replacing any other reservation of the worker or the class queue."""
         reservation = self._set_reservation(class_queue, worker)
         reservation.is_pinned = True
-        reservation.limit = 1.0
+        reservation.load_limit = 1.0
         self._registry.with_new_capacity[worker.node_id] = worker
 
     def pinned_holders(self) -> list[Task]:
@@ -202,7 +207,7 @@ class Reservations:
         """Release each pinned reservation whose holder has not started even though all victims have stopped."""
         for worker, reservation in list(self.by_worker.items()):
             was_tried = reservation.is_pinned and worker.node_id not in self._registry.with_new_capacity
-            if was_tried and not any(task.stopped_because for task in worker.assigned.values()):
+            if was_tried and not any(task.preemption_reason for task in worker.assigned.values()):
                 self.release(reservation.class_queue)
                 self._queue.mark_all_fresh()
 
@@ -212,27 +217,29 @@ class Reservations:
         self._skipped_classes.clear()
         self._claimed_workers.clear()
 
-    def on_no_room(self, class_queue: ClassQueue, limit: float, asked: list[KnownWorker]) -> None:
+    def on_no_capacity(self, class_queue: ClassQueue, load_limit: float, tried_workers: list[KnownWorker]) -> None:
         """Reserve a worker for this queue's first task if it needs one, or move its reservation to a better worker.
 
         Placement calls this for each class queue, in placement order, when the task fits on none of `tried_workers`
         within `load_limit`.
         """
-        if limit < 0:
+        if load_limit < 0:
             return  # The class is held back and would not use any capacity.
         scheduling_class = class_queue.scheduling_class
         reservation = self.by_class_queue.get(class_queue)
         if reservation is not None:
             if not reservation.is_pinned:
-                self._reserve(class_queue, limit, [reservation.worker, *asked])
+                self._reserve(class_queue, load_limit, [reservation.worker, *tried_workers])
         elif scheduling_class.needs or class_queue.has_estimate:
             if not self._registry.is_large(scheduling_class):
                 # A small task that only needs a slot gets the next one that frees up.
-                asked = [worker for worker in asked if worker.slots_taken < worker.offer.slots]
-            able = [
-                worker for worker in asked if worker not in self._claimed_workers and worker.could_run(scheduling_class)
+                tried_workers = [worker for worker in tried_workers if worker.slots_taken < worker.offer.slots]
+            eligible = [
+                worker
+                for worker in tried_workers
+                if worker not in self._claimed_workers and worker.could_run(scheduling_class)
             ]
-            self._reserve(class_queue, limit, [worker for worker in able if not self._is_claimed(worker)])
+            self._reserve(class_queue, load_limit, [worker for worker in eligible if not self._is_claimed(worker)])
         self._skipped_classes.append(scheduling_class)
 
     def _is_claimed(self, worker: KnownWorker) -> bool:
@@ -241,7 +248,7 @@ class Reservations:
             self._claimed_workers.add(worker)
         return worker in self._claimed_workers
 
-    def _reserve(self, class_queue: ClassQueue, limit: float, workers: list[KnownWorker]) -> None:
+    def _reserve(self, class_queue: ClassQueue, load_limit: float, workers: list[KnownWorker]) -> None:
         """Reserve the least loaded suitable worker for this queue's first task.
 
         Workers held by parent tasks come last. Ties go to the first worker, so a reservation does not move needlessly.
@@ -249,7 +256,7 @@ class Reservations:
         task = class_queue.first() if workers else None
         if task is None:
             return
-        candidates = [worker for worker in self._candidates(task, workers) if self._may_reserve(task, worker)]
+        candidates = [worker for worker in self._candidates(task, workers) if self._can_reserve(task, worker)]
         if not candidates:
             return
         scheduling_class = class_queue.scheduling_class
@@ -257,7 +264,7 @@ class Reservations:
             candidates,
             key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_for_reservation(scheduling_class)),
         )
-        self._set_reservation(class_queue, best).limit = limit
+        self._set_reservation(class_queue, best).load_limit = load_limit
 
     def _set_reservation(self, class_queue: ClassQueue, worker: KnownWorker) -> Reservation:
         """Reserve this worker for this class queue, releasing any other reservation that either has."""
@@ -272,7 +279,7 @@ class Reservations:
             self.has_changed = True
         return reservation
 
-    def _may_reserve(self, task: Task, worker: KnownWorker) -> bool:
+    def _can_reserve(self, task: Task, worker: KnownWorker) -> bool:
         """Whether the worker is not reserved for another task, or this task outranks that task."""
         reservation = self.by_worker.get(worker)
         if reservation is not None and reservation.is_pinned:
@@ -280,23 +287,23 @@ class Reservations:
         holder = reservation.holder if reservation is not None else None
         return holder is None or holder is task or self._outranks(task, holder)
 
-    def _able_workers(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
+    def _eligible_workers(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
         """Return the workers that could run the task if they were idle."""
         assert task.scheduling_class is not None
-        able = [worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class)]
-        barred = self._barred_workers(task, able)
-        return [worker for worker in able if worker.node_id not in barred]
+        eligible = [worker for worker in workers if worker.is_available and worker.could_run(task.scheduling_class)]
+        excluded = self._excluded_workers(task, eligible)
+        return [worker for worker in eligible if worker.node_id not in excluded]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
         """Return the workers that could be reserved for the task."""
-        able = self._able_workers(task, workers)
+        eligible = self._eligible_workers(task, workers)
         if self._parents.ancestors(task):  # A parent might not finish until this task does.
-            return [worker for worker in able if not self._is_held_by_parents(worker, task)]
-        return able
+            return [worker for worker in eligible if not self._is_held_by_parents(worker, task)]
+        return eligible
 
     def _is_held_by_parents(self, worker: KnownWorker, task: Task) -> bool:
         """Whether the task fits on this worker only after parent tasks finish, which may be waiting for other tasks."""
         assert task.scheduling_class is not None
         ancestors = [ancestor for ancestor in self._parents.ancestors(task) if ancestor.id in worker.assigned]
         parents = list({*self._parents.running_on(worker), *ancestors})
-        return bool(parents) and bool(worker.short_of(task.scheduling_class, parents))
+        return bool(parents) and bool(worker.missing_resources(task.scheduling_class, parents))

@@ -10,8 +10,8 @@ from taskd.core.tasks.spec import encode
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.disk import ages
-from taskd.scheduler.disk.ages import COUNT, Stamp, Stamps
-from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.disk.ages import LEADER_TIME_WATERMARK, Stamp, Stamps
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX
 from taskd.scheduler.disk.version_vector import VersionVector
 
 STAMPS_PER_AGE = 100  # per term within `finished_age_max`; a task may be kept one such interval longer
@@ -28,7 +28,7 @@ class Retention:
         self._counted_at = 0.0
         self._released = VersionVector()  # all commits that `old_commits` has returned
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Resume counting from the stored leader time. Time without a leader is not counted: only a clock knows it."""
         self._leader_time_s = self._ages.leader_time_s
         self._counted_at = now
@@ -36,13 +36,13 @@ class Retention:
     def advance_leader_time(self, now: float) -> None:
         """Add the time since the last call to the leader time, and stamp the durable commits."""
         if self._ages.leader_time_s != self._leader_time_s:
-            self.begin(now)  # A merge brought in another leader's value, which may be very recent.
+            self.start(now)  # A merge brought in another leader's value, which may be very recent.
             return
         self._leader_time_s += now - self._counted_at
         self._counted_at = now
         stamps = Stamps(self._commit_stamps(), self._scheduler_stamps())
         self._context.common.metadata.raise_watermark(
-            "", COUNT, self._leader_time_s, self._context.utc(now), encode(stamps)
+            "", LEADER_TIME_WATERMARK, self._leader_time_s, self._context.utc(now), encode(stamps)
         )
 
     def old_commits(self) -> tuple[CommitId, ...]:
@@ -53,7 +53,7 @@ class Retention:
         return old
 
     def commits_older_than(self, age_s: float) -> tuple[CommitId, ...]:
-        return self._ages.old_commits(age_s, self._context.outbox.version_vector)
+        return self._ages.commits_older_than(age_s, self._context.outbox.version_vector)
 
     def may_be_purged(self, row: TaskRow) -> bool:
         """Whether a task may be purged at any time. Such a task must not be written."""
@@ -64,32 +64,32 @@ class Retention:
 
         A term gets at most STAMPS_PER_AGE stamps within `finished_age_max`.
         """
-        age_max_s = self._context.settings.finished_age_max_s or AWAY_MAX_S
+        age_max_s = self._context.settings.finished_age_max_s or OUT_OF_SYNC_S_MAX
         durable = self._context.outbox.version_vector.commit_ids()[-ages.TERMS_MAX :]
         terms = {commit_id.term for commit_id in durable}
-        stamps = self._thinned([it for it in self._ages.stamps.commits if it.commit_id.term in terms], age_max_s)
+        stamps = self._thin_stamps([it for it in self._ages.stamps.commits if it.commit_id.term in terms], age_max_s)
         last_stamps = {stamp.commit_id.term: stamp for stamp in stamps}
-        due_count_s = self._leader_time_s - age_max_s / STAMPS_PER_AGE
+        due_leader_time_s = self._leader_time_s - age_max_s / STAMPS_PER_AGE
         for commit_id in durable:
             last = last_stamps.get(commit_id.term)
-            if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_count_s):
+            if last is None or (last.commit_id.lsn < commit_id.lsn and last.count_s <= due_leader_time_s):
                 stamps.append(Stamp(self._leader_time_s, commit_id))
         return tuple(stamps[-STAMPS_MAX:])
 
-    def _thinned(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
+    def _thin_stamps(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
         """Return `stamps` with most of those older than `age_max_s` removed.
 
         Old stamps only measure the year for which retained tasks are kept, which needs less precision. Each term keeps
         its last stamp in each hundredth of that year, plus one from before it.
         """
         year_s = self._context.settings.history_age_max_s
-        young = [stamp for stamp in stamps if stamp.count_s > self._leader_time_s - age_max_s]
+        recent = [stamp for stamp in stamps if stamp.count_s > self._leader_time_s - age_max_s]
         last_of_period = {}
-        for stamp in stamps[: len(stamps) - len(young)]:
+        for stamp in stamps[: len(stamps) - len(recent)]:
             is_within_year = stamp.count_s > self._leader_time_s - year_s
             period = stamp.count_s // (year_s / STAMPS_PER_AGE) if is_within_year else None
             last_of_period[stamp.commit_id.term, period] = stamp
-        return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + young
+        return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + recent
 
     def _scheduler_stamps(self) -> dict[int, tuple[float, float]]:
         """Return, per scheduler, when it was last in sync (UTC) and the leader time when that value was first seen.

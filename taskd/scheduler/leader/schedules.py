@@ -22,9 +22,9 @@ from taskd.scheduler.context import LeaderContext
 
 # A run more than this late counts as missed. Shorter delays are normal: a failover takes seconds.
 MISSED_S = 60.0
-AGAIN_S = 10.0  # between attempts to submit a run, e.g. while the cluster is full
+SUBMIT_RETRY_S = 10.0  # between attempts to submit a run, e.g. while the cluster is full
 REASON_CHARS_MAX = 500
-AT_ONCE = 5  # finding the next match of a rare cron pattern takes milliseconds
+SCHEDULES_PER_ITERATION = 5  # finding the next match of a rare cron pattern takes milliseconds
 STUCK_S = 15.0  # A run that could not be submitted for this long is reported as a problem.
 
 Key = tuple[str, str]  # owner and name
@@ -48,29 +48,29 @@ class Schedules:
         self._by_key: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # metadata version that the schedules were loaded from
         self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
-        self._asked_utc: dict[Key, float] = {}  # when a still-unsubmitted run was first requested
+        self._requested_utc: dict[Key, float] = {}  # when a still-unsubmitted run was first requested
 
     def next_due_utc(self) -> float | None:
         return self._due.next()
 
-    def stuck(self, now_utc: float) -> list[StuckSchedule]:
+    def stuck_schedules(self, now_utc: float) -> list[StuckSchedule]:
         """Return the schedules that need a user's attention, sorted by owner and name."""
-        reasons = {key: self._why_stuck(key, now_utc) for key in sorted(self._by_key)}
+        reasons = {key: self._stuck_reason(key, now_utc) for key in sorted(self._by_key)}
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
-    def _why_stuck(self, key: Key, now_utc: float) -> str:
+    def _stuck_reason(self, key: Key, now_utc: float) -> str:
         """Return a message explaining why a schedule is not running when it should, or "" if it is healthy."""
         row, schedule = self._by_key[key]
-        if schedule.paused_because:
-            return f"it was paused because {schedule.paused_because}"
+        if schedule.paused_reason:
+            return f"it was paused because {schedule.paused_reason}"
         if schedule.paused:
             return ""
         watermark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
         if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_utc):
-            which = f"{row.name} --owner {row.owner}"
-            repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
-            return f"its last run is in the future. If the clocks are now correct, run: {repair}"
-        if now_utc > self._asked_utc.get(key, now_utc) + STUCK_S:
+            schedule_arguments = f"{row.name} --owner {row.owner}"
+            fix_command = f"taskd schedule pause {schedule_arguments}; taskd schedule resume {schedule_arguments}"
+            return f"its last run is in the future. If the clocks are now correct, run: {fix_command}"
+        if now_utc > self._requested_utc.get(key, now_utc) + STUCK_S:
             return "a run is due, but its tasks are not being accepted"
         reason = watermark.value.decode() if watermark is not None else ""
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
@@ -78,11 +78,11 @@ class Schedules:
     def _reload(self, now_utc: float) -> None:
         """Reload the schedules after a client or a merge changed them."""
         self._version = self._metadata.version
-        rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
+        rows = {(row.owner, row.name): row for row in self._metadata.rows_of_kind("schedule")}
         for key in self._by_key.keys() - rows.keys():
             del self._by_key[key]
             self._due.clear(key)
-            self._asked_utc.pop(key, None)
+            self._requested_utc.pop(key, None)
         for key, row in rows.items():
             if key not in self._by_key or self._by_key[key][0] is not row:
                 self._by_key[key] = row, decode_schedule(row.value)
@@ -103,14 +103,14 @@ class Schedules:
         now_utc = self._context.utc(now)
         if self._version != self._metadata.version:
             self._reload(now_utc)
-        for key in self._due.pop_due(now_utc, AT_ONCE):
+        for key in self._due.pop_due(now_utc, SCHEDULES_PER_ITERATION):
             # Recompute the time, because a merge may show that another leader handled this run.
             self._set_timer(key)
             first_utc = self._due.get(key)
             if first_utc is not None and first_utc <= now_utc:
                 self._start_run(key, first_utc, now)
             else:
-                self._asked_utc.pop(key, None)
+                self._requested_utc.pop(key, None)
 
     def _start_run(self, key: Key, at_utc: float, now: float) -> None:
         """Ask the I/O shell to submit the run due at `at_utc`. The request is repeated until it gets a response.
@@ -121,13 +121,13 @@ class Schedules:
         now_utc = self._context.utc(now)
         if at_utc < now_utc - MISSED_S:
             at_utc = self._last_run_utc(now_utc, at_utc, schedule)
-        ran_utc = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_utc
+        ran_utc = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.last_run_utc
         run = ScheduledRun(*key, row.commit_id, at_utc, ran_utc)
         if schedule.missed == "none" and at_utc < now_utc - MISSED_S:
-            self.leave_out(run, "skipped", MISSED, now)
+            self.skip_run(run, "skipped", MISSED, now)
         else:
-            self._due.set(key, now_utc + AGAIN_S)
-            self._asked_utc.setdefault(key, now_utc)
+            self._due.set(key, now_utc + SUBMIT_RETRY_S)
+            self._requested_utc.setdefault(key, now_utc)
             self._context.outbox.after_durable(StartRun(run))  # By then the previous run's tasks are on disk.
 
     def _last_run_utc(self, now_utc: float, low_utc: float, schedule: Schedule) -> float:
@@ -146,8 +146,8 @@ class Schedules:
 
     def should_start(self, run: ScheduledRun) -> bool:
         """Whether a run should still be started: its schedule is unchanged and the run was not already handled."""
-        known = self._by_key.get((run.owner, run.name))
-        is_current = known is not None and known[0].commit_id == run.commit_id
+        current = self._by_key.get((run.owner, run.name))
+        is_current = current is not None and current[0].commit_id == run.commit_id
         return is_current and not (
             run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_utc
         )
@@ -156,17 +156,17 @@ class Schedules:
         """Record that a run has started, in the same commit as its tasks."""
         self._metadata.raise_watermark(run.owner, watermark_name("ran", run), run.at_utc, self._context.utc(now))
         if run.is_due:
-            self._mark_dealt(run, now)
+            self._mark_handled(run, now)
 
-    def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
+    def skip_run(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
         """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
         if self.should_start(run):
-            self._mark_dealt(run, now, reason)
+            self._mark_handled(run, now, reason)
             node_id = self._context.common.node.node_id
             text = f"{run.name} of {run.owner}: {reason}"
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
-    def _mark_dealt(self, run: ScheduledRun, now: float, reason: str = "") -> None:
+    def _mark_handled(self, run: ScheduledRun, now: float, reason: str = "") -> None:
         """Raise the "dealt" watermark to this run, and set the timer for the next one.
 
         `reason` explains why the run was skipped, if it was.
@@ -175,5 +175,5 @@ class Schedules:
         self._metadata.raise_watermark(
             run.owner, watermark_name("dealt", run), run.at_utc, self._context.utc(now), value
         )
-        self._asked_utc.pop((run.owner, run.name), None)
+        self._requested_utc.pop((run.owner, run.name), None)
         self._set_timer((run.owner, run.name))

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from taskd.core.tasks.class_queue import ClassQueue
-from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
+from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import IDLE_S_MAX
@@ -25,7 +25,7 @@ STALLED_S = 15.0
 QUIET_S = 5.0  # after a task finishes, how long the next one gets to start and be reported
 CLASS_QUEUES_MAX = 32  # class queues checked against each free worker: oldest first, parked queues last
 IDLE_RESERVATION_S = 600.0
-RETURNING_S = PAUSE_S_MAX  # shorter streaks are normal, e.g. during a failover
+REJECTION_STREAK_S_MIN = PAUSE_S_MAX  # shorter streaks are normal, e.g. during a failover
 
 
 class Deadlock(Struct, frozen=True):
@@ -39,7 +39,7 @@ class Deadlock(Struct, frozen=True):
     since_utc: float  # when that child became ready
     parents: tuple[bytes, ...]  # the running tasks that block the child
     workers: tuple[str, ...]  # the workers that run these parents
-    cap: Cap | None = None  # the queue or limit that the parents fill; None if they hold slots or resources
+    cap: Blocker | None = None  # the queue or limit that the parents fill; None if they hold slots or resources
 
 
 class StalledTask(Struct, frozen=True):
@@ -51,7 +51,7 @@ class StalledTask(Struct, frozen=True):
     node_id: int
     worker: str
     # not_sent: the leader is not dispatching it, although the worker has capacity and no rule blocks it.
-    # not_begun: the worker has the task and capacity, but reports nothing about it.
+    # unstarted_tasks: the worker has the task and capacity, but reports nothing about it.
     # idle: its current phase is making no progress.
     # store_full: its results are waiting for free space in the file store.
     # returned: the worker keeps rejecting it.
@@ -80,7 +80,7 @@ def find_deadlocks(leader: Leader) -> list[Deadlock]:
     children = _waiting_children(leader, parents)
     by_owner: dict[str, Deadlock] = {}
     for child in sorted(children.values(), key=lambda task: task.changed_s):
-        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
+        if child.spec.owner not in by_owner and (deadlock := _detect_deadlock(leader, child, parents)):
             by_owner[child.spec.owner] = deadlock
     return list(by_owner.values())
 
@@ -95,7 +95,7 @@ def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[Schedu
         if child is not None:
             children.setdefault(class_queue.scheduling_class, child)
     for worker in leader.registry:
-        for task in worker.not_begun:
+        for task in worker.unstarted_tasks:
             if _is_child(task, parents) and task.scheduling_class is not None:
                 children.setdefault(task.scheduling_class, task)
     return children
@@ -103,7 +103,7 @@ def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[Schedu
 
 def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
     """Return the deadlock that prevents this ready or assigned task from starting, if any."""
-    return _deadlock_of(leader, task, _waiting_parents(leader)) if task.spec.parent else None
+    return _detect_deadlock(leader, task, _waiting_parents(leader)) if task.spec.parent else None
 
 
 def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
@@ -112,11 +112,11 @@ def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
     if not parents:
         return parents
     running = (task for worker in leader.registry for task in worker.assigned.values() if task.state is RUNNING)
-    at_work = [task for task in running if task.id not in parents]
-    while at_work:
-        task = at_work.pop()
+    active = [task for task in running if task.id not in parents]
+    while active:
+        task = active.pop()
         if _is_child(task, parents):
-            at_work.append(parents.pop(task.spec.parent))
+            active.append(parents.pop(task.spec.parent))
     return parents
 
 
@@ -126,56 +126,62 @@ def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
     return parent is not None and parent.spec.owner == task.spec.owner
 
 
-def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
+def _detect_deadlock(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
     """Return this child's deadlock, if `parents` exhaust its queue, its limit or all suitable workers."""
     settings = leader.policy.queues.get(child.spec.queue)
     if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
     assert child.scheduling_class is not None
-    in_the_way = _holding_the_limit(leader, child.scheduling_class, parents)
-    cap = leader.policy.stopped_by(child.scheduling_class) if in_the_way else None
-    in_the_way = in_the_way or _holding_the_workers(leader, child.scheduling_class, parents)
-    if not in_the_way:
+    blockers = _parents_holding_limit(leader, child.scheduling_class, parents)
+    limit = leader.policy.blocking_limit(child.scheduling_class) if blockers else None
+    blockers = blockers or _parents_holding_workers(leader, child.scheduling_class, parents)
+    if not blockers:
         return None
-    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way}, key=natural_key)
+    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in blockers}, key=natural_key)
     return Deadlock(
-        child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers), cap
+        child.id, child.spec.owner, child.changed_s, tuple(task.id for task in blockers), tuple(workers), limit
     )
 
 
-def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
+def _parents_holding_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
     """Return the parents that exhaust the queue, limit or `user_max` blocking this scheduling class.
 
     Empty if nothing blocks the class, or if any other task holds part of the limit and so will eventually release it.
     """
-    cap = leader.policy.stopped_by(scheduling_class)
-    if cap is None:
+    limit = leader.policy.blocking_limit(scheduling_class)
+    if limit is None:
         return []
-    kind, name = cap
+    kind, name = limit
     if kind == "user":
-        own = (task for worker in leader.registry for task in worker.at_work if task.spec.owner == name)
+        owner_tasks = (task for worker in leader.registry for task in worker.active_tasks if task.spec.owner == name)
         counted = [
-            task for task in own if task.scheduling_class and leader.policy.counts_for_user(task.scheduling_class)
+            task
+            for task in owner_tasks
+            if task.scheduling_class and leader.policy.counts_toward_user_max(task.scheduling_class)
         ]
         return counted if all(task.id in parents for task in counted) else []
     holders = [
-        task for task in parents.values() if task.scheduling_class is not None and cap in task.scheduling_class.caps
+        task
+        for task in parents.values()
+        if task.scheduling_class is not None and limit in task.scheduling_class.blockers
     ]
-    return holders if len(holders) == leader.policy.in_use[cap] else []
+    return holders if len(holders) == leader.policy.in_use[limit] else []
 
 
-def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
+def _parents_holding_workers(
+    leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]
+) -> list[Task]:
     """Return the parents running on the workers that could run this scheduling class.
 
     Empty if a task of the class would fit alongside the parents on any of those workers.
     """
     holders: list[Task] = []
     for worker in leader.registry:
-        if worker.may_take and worker.could_run(scheduling_class):
-            parents_there = [task for task in worker.assigned.values() if task.id in parents]
-            if not worker.short_of(scheduling_class, parents_there):
+        if worker.is_available and worker.could_run(scheduling_class):
+            parents_on_worker = [task for task in worker.assigned.values() if task.id in parents]
+            if not worker.missing_resources(scheduling_class, parents_on_worker):
                 return []
-            holders += parents_there
+            holders += parents_on_worker
     return holders
 
 
@@ -184,11 +190,11 @@ def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, pare
 
 def stalled_tasks(leader: Leader, now_utc: float) -> list[StalledTask]:
     """Return at most one stalled task per worker and owner."""
-    workers = [worker for worker in leader.registry if worker.may_take] if leader.is_handing_out else []
+    workers = [worker for worker in leader.registry if worker.is_available] if leader.is_dispatching else []
     found = (
-        *_not_handed_out(leader, workers, now_utc),
+        *_not_dispatched(leader, workers, now_utc),
         *_not_started(workers, now_utc),
-        *_returned_repeatedly(leader),
+        *_rejected_repeatedly(leader),
         *_without_progress(leader, now_utc),
     )
     return list({(stalled.node_id, stalled.owner): stalled for stalled in found}.values())
@@ -214,24 +220,24 @@ def _without_progress(leader: Leader, now_utc: float) -> Iterator[StalledTask]:
                 )
 
 
-def _returned_repeatedly(leader: Leader) -> Iterator[StalledTask]:
+def _rejected_repeatedly(leader: Leader) -> Iterator[StalledTask]:
     """Yield a task for each worker that keeps rejecting an owner's tasks or is known to be missing a prerequisite."""
-    for (node_id, owner), streak in leader.rules.returns.streaks.items():
-        if streak.is_proven or streak.last_at - streak.first_at >= RETURNING_S:
+    for (node_id, owner), streak in leader.rules.rejections.streaks.items():
+        if streak.is_worker_fault or streak.last_at - streak.first_at >= REJECTION_STREAK_S_MIN:
             name = leader.registry.name_of(node_id)
             yield StalledTask(streak.task, owner, streak.since_utc, node_id, name, "returned", streak.reason)
 
 
-def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
+def _not_dispatched(leader: Leader, workers: list[KnownWorker], now_utc: float) -> Iterator[StalledTask]:
     """Yield tasks that have been queued for too long although a worker has capacity and nothing blocks them."""
     # Placement is about to try these workers anyway.
-    pending = leader.registry.with_new_capacity.keys() | leader.rules.kept_free.keys()
+    pending = leader.registry.with_new_capacity.keys() | leader.rules.blocked_workers.keys()
     free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
     if not free:
         return
     for class_queue, task in _overdue_heads(leader, now_utc):
         for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
-            if leader.rules.rule_against(task, worker) is None:
+            if leader.rules.blocking_rule(task, worker) is None:
                 free.remove(worker)
                 yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_sent")
 
@@ -244,13 +250,17 @@ class _QueueHead(NamedTuple):
 def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
     """Yield the first task of each class queue if it has waited for STALLED_S and no limit blocks it."""
     queue = leader.task_cache.queue
-    heads = [_QueueHead(each, task) for each in queue.class_queues() if (task := each.first()) is not None]
+    heads = [
+        _QueueHead(class_queue, task)
+        for class_queue in queue.class_queues()
+        if (task := class_queue.first()) is not None
+    ]
     heads.sort(key=lambda head: (head.class_queue.parked_by is not None, head.task.changed_s))
     for head in heads[:CLASS_QUEUES_MAX]:
         scheduling_class = head.class_queue.scheduling_class
         if now_utc - head.task.changed_s < STALLED_S or head.class_queue in queue.fresh:
             continue
-        if queue.is_kept_back(scheduling_class) or leader.policy.stopped_by(scheduling_class) is not None:
+        if queue.is_held_back(scheduling_class) or leader.policy.blocking_limit(scheduling_class) is not None:
             continue
         if head.class_queue.parked_by is not None and leader.registry.with_new_capacity:
             continue  # An attempt just finished, or a worker just joined.
@@ -265,11 +275,14 @@ def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[Stalled
         if worker.foreign_attempts:
             continue  # Another leader's attempts may be filling the slots. That is a separate problem.
         # The oldest assigned task, because a worker starts tasks in order.
-        task = next(iter(worker.not_begun), None)
+        task = next(iter(worker.unstarted_tasks), None)
         if task is None or now_utc - task.changed_s < STALLED_S:
             continue
         assert task.scheduling_class is not None
-        if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
+        if (
+            not worker.missing_resources(task.scheduling_class, worker.started_tasks)
+            and not worker.may_be_short_of_cpus
+        ):
             yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_begun")
 
 

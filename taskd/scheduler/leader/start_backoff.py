@@ -1,7 +1,7 @@
 """Pauses a task group on a worker that could not start one of its tasks, or whose service was unavailable.
 
 One such attempt is enough, and all workers can be paused at once, because a requeued attempt uses no retry. A paused
-worker receives single probes, with exponential backoff. returns.py decides which outcomes count. The state is in the
+worker receives single probes, with exponential backoff. rejections.py decides which outcomes count. The state is in the
 leader's memory. Times are monotonic, and workers are identified by node ID.
 """
 
@@ -11,13 +11,13 @@ from msgspec import Struct
 
 from taskd.core.tasks.groups import GroupKey, group_of
 from taskd.core.tasks.task import Task
-from taskd.scheduler.leader.breakers import NOBODY
+from taskd.scheduler.leader.breakers import NO_WORKERS
 from taskd.scheduler.leader.task_cache import TaskCache
 from taskd.scheduler.leader.worker_registry import KnownWorker
 
 FIRST_PAUSE_S = 2.0
 PAUSE_S_MAX = 30.0  # Probes are cheap, so a repaired worker is back well within a minute.
-KEPT_S = 300.0  # after the last use
+IDLE_TTL_S = 300.0  # after the last use
 
 
 class _Backoff(Struct):
@@ -39,16 +39,16 @@ class StartBackoff:
 
     def key_of(self, task: Task) -> GroupKey:
         """Return the key to pause if this task cannot start: its group, or its own ID if it is isolated or unique."""
-        if task.id in self._used_at or self.has_own_needs(task):
+        if task.id in self._used_at or self.has_distinct_prerequisites(task):
             return task.id
         return group_of(task.id, task.spec)
 
-    def has_own_needs(self, task: Task) -> bool:
+    def has_distinct_prerequisites(self, task: Task) -> bool:
         """Whether a task's prerequisites may differ from those of the rest of its group."""
         spec = task.spec
-        if spec.entry is None:
+        if spec.array_task is None:
             return bool(spec.cwd or spec.secrets or spec.files)
-        array = self._task_cache.tasks.get(spec.entry.array)
+        array = self._task_cache.tasks.get(spec.array_task.array)
         if array is None:
             return True
         return (spec.argv[:1], spec.cwd, spec.secrets) != (array.spec.argv[:1], array.spec.cwd, array.spec.secrets)
@@ -57,11 +57,11 @@ class StartBackoff:
         """Back off this task separately from now on, so that it cannot block its group."""
         self._used_at[task.id] = now
 
-    def paused(self, task: Task) -> frozenset[int]:
+    def paused_workers(self, task: Task) -> frozenset[int]:
         """Return the workers that must not receive this task now."""
         pauses = self.pauses.get(self.key_of(task)) if self.pauses else None
         if pauses is None:
-            return NOBODY
+            return NO_WORKERS
         return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
@@ -73,7 +73,7 @@ class StartBackoff:
             pause.pause_s = min(2 * pause.pause_s, PAUSE_S_MAX)
             pause.probe_at = self._now + pause.pause_s
 
-    def on_not_started(self, task: Task, now: float) -> None:
+    def on_start_failure(self, task: Task, now: float) -> None:
         """Pause the worker of the task's last attempt."""
         key = self.key_of(task)
         self._used_at[key] = now
@@ -112,7 +112,7 @@ class StartBackoff:
         """Garbage-collect unused pauses, and allow the probes that are due."""
         self._now = now
         for key, used_at in list(self._used_at.items()):
-            if now >= used_at + KEPT_S and key not in self._task_cache.tasks:
+            if now >= used_at + IDLE_TTL_S and key not in self._task_cache.tasks:
                 del self._used_at[key]
                 self.pauses.pop(key, None)
         for pauses in self.pauses.values():

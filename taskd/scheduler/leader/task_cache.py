@@ -11,8 +11,8 @@ from functools import partial
 
 from taskd.core.effects import ReadRows
 from taskd.core.events import RowsRead
-from taskd.core.tasks.arrays import array_prefix_of, is_entry
-from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, Backlog, due_of
+from taskd.core.tasks.arrays import array_task_id_prefix, is_array_task
+from taskd.core.tasks.backlog import ID_BYTES, TIMED_ID_BYTES, Backlog, unpack_timed_id
 from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.packed_set import PackedSet
@@ -30,15 +30,15 @@ from taskd.core.tasks.spec import (
     decode_spec,
 )
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.timers import Due, TaskTimers
+from taskd.core.tasks.timers import TaskTimers, TimerKind
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.leader.array_counts import ArrayCounts
 
-PAGES_AT_ONCE = 4  # concurrent page reads; other class queues wait for the next read
+PAGE_READS_MAX = 4  # concurrent page reads; other class queues wait for the next read
 
 _DELAYED = (SCHEDULED, RETRYING)
-_WAITS = frozenset({QUEUED, WAITING, OPEN, DEFERRED, *_DELAYED})
+_WAITING_STATES = frozenset({QUEUED, WAITING, OPEN, DEFERRED, *_DELAYED})
 
 
 class TaskCache:
@@ -77,9 +77,9 @@ class TaskCache:
             self.queue.load(spec, ready.timed_ids)
             self._count_on_disk(QUEUED, spec, ready.timed_ids)
         for delayed in backlog.delayed:
-            self.timers.load(Due.READY, delayed.timed_ids)
+            self.timers.load(TimerKind.READY, delayed.timed_ids)
             self._count_on_disk(TaskState(delayed.state), decode_spec(delayed.spec), delayed.timed_ids)
-        self.timers.load(Due.TOO_LATE, backlog.deadlines)
+        self.timers.load(TimerKind.START_DEADLINE, backlog.deadlines)
         for dependent in backlog.dependents:
             if dependent.state == WAITING:
                 self._waiting_on_disk.add(dependent.id)
@@ -90,9 +90,9 @@ class TaskCache:
     def _count_on_disk(self, state: TaskState, spec: TaskSpec, timed_ids: bytes) -> None:
         """Count tasks that are only on disk. `timed_ids` must be either all array tasks or all standalone tasks."""
         self.counts.add(state, spec, len(timed_ids) // TIMED_ID_BYTES)
-        if is_entry(due_of(timed_ids[:TIMED_ID_BYTES])[1]):
+        if is_array_task(unpack_timed_id(timed_ids[:TIMED_ID_BYTES])[1]):
             for start in range(0, len(timed_ids), TIMED_ID_BYTES):
-                self.array_counts.add_entry(due_of(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
+                self.array_counts.add_task(unpack_timed_id(timed_ids[start : start + TIMED_ID_BYTES])[1], state)
 
     # -- In memory -----------------------------------------------------------------------------------------------------
 
@@ -100,10 +100,10 @@ class TaskCache:
         """Add an unfinished task to the cache, and to the ready queue or the timers."""
         self.tasks[task.id] = task
         self.counts.add(task.state, task.spec)
-        if task.spec.entry is not None and is_entry(task.id):
-            self.array_counts.add_entry(task.id, task.state)
+        if task.spec.array_task is not None and is_array_task(task.id):
+            self.array_counts.add_task(task.id, task.state)
         elif task.spec.array is not None:
-            self.array_counts.unfinished_prefixes.add(array_prefix_of(task.id))
+            self.array_counts.unfinished_prefixes.add(array_task_id_prefix(task.id))
         self._index(task)
         if task.key is not None:
             task.scheduling_class = self.queue.class_of(task.spec)
@@ -113,7 +113,7 @@ class TaskCache:
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
-            self.timers.set(Due.READY, task.id, task.record.due_utc)
+            self.timers.set(TimerKind.READY, task.id, task.record.due_utc)
         elif task.state is WAITING:
             self._waiting[task.id] = None
         elif task.state is OPEN:
@@ -126,25 +126,26 @@ class TaskCache:
     def _set_deadline(self, task: Task) -> None:
         """Set the deadline timer of a task that has not started, including one that a worker rejected."""
         deadline_utc = task.spec.deadline_utc
-        if deadline_utc and not task.record.may_have_begun:
-            self.timers.load_back(Due.TOO_LATE, task.id, deadline_utc)  # The task may have been only on disk.
-            self.timers.set(Due.TOO_LATE, task.id, deadline_utc)
+        if deadline_utc and not task.record.may_have_launched:
+            # The task may have been only on disk.
+            self.timers.mark_loaded(TimerKind.START_DEADLINE, task.id, deadline_utc)
+            self.timers.set(TimerKind.START_DEADLINE, task.id, deadline_utc)
 
     def _unindex(self, task: Task) -> None:
         """Remove a task from the timers, and from the waiting and deferred tasks."""
         if task.state in _DELAYED:
-            self.timers.clear(Due.READY, task.id)
+            self.timers.clear(TimerKind.READY, task.id)
         elif task.state is WAITING:
             del self._waiting[task.id]
         elif task.state is DEFERRED:
             del self.deferred[task.id]
             self.newly_deferred.pop(task.id, None)
         if task.spec.deadline_utc:
-            self.timers.clear(Due.TOO_LATE, task.id)
+            self.timers.clear(TimerKind.START_DEADLINE, task.id)
 
     def remove(self, task: Task) -> None:
-        if task.spec.entry is not None and is_entry(task.id):
-            self.array_counts.remove_entry(task.id, task.state)
+        if task.spec.array_task is not None and is_array_task(task.id):
+            self.array_counts.remove_task(task.id, task.state)
         elif task.spec.array is not None:
             self.array_counts.close(task)
         if task.state is QUEUED:
@@ -155,22 +156,22 @@ class TaskCache:
 
     def move(self, task: Task, state: TaskState, now_utc: float) -> None:
         """Change a task's state and reindex it. A finished task is dropped from the cache."""
-        before = task.state
-        if before in _WAITS:
-            if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
+        previous_state = task.state
+        if previous_state in _WAITING_STATES:
+            if previous_state is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
                 self.queue.remove(task)
             self._unindex(task)
         task.move(state, now_utc)
         if state < SUCCEEDED:
-            counts = self.counts.of(task.spec.queue)
-            counts[before] -= 1
+            counts = self.counts.of_queue(task.spec.queue)
+            counts[previous_state] -= 1
             counts[state] += 1
         else:
-            self.counts.add(before, task.spec, -1)
+            self.counts.add(previous_state, task.spec, -1)
             del self.tasks[task.id]
-        if task.spec.entry is not None and is_entry(task.id):
-            self.array_counts.move(task.id, before, state)
-        if state in _WAITS:
+        if task.spec.array_task is not None and is_array_task(task.id):
+            self.array_counts.move(task.id, previous_state, state)
+        if state in _WAITING_STATES:
             self._index(task)
 
     def take_newly_deferred(self) -> list[Task]:
@@ -192,16 +193,16 @@ class TaskCache:
 
     def end_turn(self, now: float) -> None:
         """Evict tasks that are not needed soon, and load those that are. Called after each event loop iteration."""
-        is_crowded = bool(self.queue.to_evict) or self.timers.is_crowded or len(self._waiting) > self._window
-        if is_crowded and not self._is_evicting:
+        is_over_window = bool(self.queue.to_evict) or self.timers.is_over_window or len(self._waiting) > self._window
+        if is_over_window and not self._is_evicting:
             self._is_evicting = True
             self._context.after_commit(self._evict)
         # The number of reads is bounded regardless of the number of class queues.
-        while self.queue.to_refill and self._page_read_count < PAGES_AT_ONCE:
+        while self.queue.to_refill and self._page_read_count < PAGE_READS_MAX:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those class queues were still in memory.
                 self._page_read_count += 1
-                task_ids = [task_id for _, page in pages for _, task_id in map(due_of, page)]
+                task_ids = [task_id for _, page in pages for _, task_id in map(unpack_timed_id, page)]
                 self._read(task_ids, partial(self._on_pages_read, pages))
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
             self._read(sorted({task_id for _, task_id in due}), partial(self._on_due_tasks_read, due))
@@ -215,7 +216,7 @@ class TaskCache:
         for task in self.queue.evict(self._is_durable):
             self.timers.evict(task.id)
             del self.tasks[task.id]
-        for task_id in self.timers.pop_far(self._is_durable):
+        for task_id in self.timers.spill_latest(self._is_durable):
             del self.tasks[task_id]
         if len(self._waiting) > self._window:
             for task_id in [task_id for task_id in self._waiting if self._is_durable(task_id)][self._window // 2 :]:
@@ -232,11 +233,13 @@ class TaskCache:
             return
         task = Task.from_row(row)
         if task.state is QUEUED:
-            was_on_disk = self.queue.load_back(task.spec, task.id)
+            was_on_disk = self.queue.mark_loaded(task.spec, task.id)
         elif task.state is WAITING:
             was_on_disk = self._waiting_on_disk.discard(task.id)
         else:
-            was_on_disk = task.state in _DELAYED and self.timers.load_back(Due.READY, task.id, task.record.due_utc)
+            was_on_disk = task.state in _DELAYED and self.timers.mark_loaded(
+                TimerKind.READY, task.id, task.record.due_utc
+            )
         if was_on_disk:
             self.tasks[task.id] = task
             self._index(task)
@@ -252,12 +255,12 @@ class TaskCache:
         self._page_read_count -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
-            found = [tasks[task_id] for _, task_id in map(due_of, page) if task_id in tasks]
+            found = [tasks[task_id] for _, task_id in map(unpack_timed_id, page) if task_id in tasks]
             for task in self.queue.on_page_read(class_queue, page, found):
                 self.tasks[task.id] = task
                 self._set_deadline(task)
 
-    def _on_due_tasks_read(self, due: list[tuple[Due, bytes]], event: RowsRead, now: float) -> None:
+    def _on_due_tasks_read(self, due: list[tuple[TimerKind, bytes]], event: RowsRead, now: float) -> None:
         """Load tasks that were read because their timers are due."""
         for row in event.rows:
             self.load_back(row)

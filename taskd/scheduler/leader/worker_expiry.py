@@ -13,14 +13,14 @@ from taskd.core.effects import AnnounceNode, Reply
 from taskd.errors import Conflict, NotFound, TaskdError
 from taskd.protocol import messages as msg
 from taskd.scheduler.context import LeaderContext
-from taskd.scheduler.disk.nodes import AWAY_MAX_S
+from taskd.scheduler.disk.nodes import OUT_OF_SYNC_S_MAX
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
 PRUNE_S = 3600.0
-SEEN_S = 86_400.0  # how often a connected worker's row is rewritten
-AWAY_KEPT_MAX = 2000
+ROW_REFRESH_S = 86_400.0  # how often a connected worker's row is rewritten
+OFFLINE_WORKERS_MAX = 2000
 # How far the limit may be exceeded before the excess offline workers are forgotten in one batch.
-AWAY_SURPLUS = 500
+OFFLINE_WORKERS_SLACK = 500
 
 
 class WorkerExpiry:
@@ -33,10 +33,10 @@ class WorkerExpiry:
         self._connected = context.common.connected
         self._outbox = context.outbox
 
-    def remember(self, worker: KnownWorker, now: float) -> None:
+    def persist(self, worker: KnownWorker, now: float) -> None:
         """Write a worker's row, and prune offline workers if there are far too many."""
         self._write(worker)
-        if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
+        if len(self._registry) > len(self._connected) + OFFLINE_WORKERS_MAX + OFFLINE_WORKERS_SLACK:
             self.prune(now)
 
     def _write(self, worker: KnownWorker) -> None:
@@ -57,12 +57,12 @@ class WorkerExpiry:
 
     def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
         """Forget an offline node, which may be a worker or a scheduler."""
-        problem = self._why_kept(event.node_id)
-        if problem is None:
+        error = self._forget_error(event.node_id)
+        if error is None:
             self._forget([event.node_id], now)
-        self._outbox.after_durable(Reply(event.call, problem))
+        self._outbox.after_durable(Reply(event.call, error))
 
-    def _why_kept(self, node_id: int) -> TaskdError | None:
+    def _forget_error(self, node_id: int) -> TaskdError | None:
         """Return an error explaining why this node cannot be forgotten, or None if it can."""
         worker = self._registry.get(node_id)
         row = self._nodes.get(node_id)
@@ -82,9 +82,9 @@ class WorkerExpiry:
             self._registry.remove(node_id)
             self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
 
-    def drop_former_workers(self, present: Iterable[msg.NodeInfo]) -> None:
+    def drop_former_workers(self, connected_nodes: Iterable[msg.NodeInfo]) -> None:
         """Drop idle workers whose nodes have reconnected without the worker role."""
-        for node in present:
+        for node in connected_nodes:
             worker = self._registry.get(node.node_id)
             if worker is None or "worker" in node.roles:
                 continue
@@ -94,22 +94,22 @@ class WorkerExpiry:
     def prune(self, now: float) -> None:
         """Forget workers that have been offline too long or exceed the limit, and refresh connected workers' rows."""
         now_utc = self._context.utc(now)
-        away: list[KnownWorker] = []
+        offline: list[KnownWorker] = []
         for worker in self._registry:
             if worker.is_connected:
-                if worker.seen_utc < now_utc - SEEN_S:
+                if worker.seen_utc < now_utc - ROW_REFRESH_S:
                     worker.seen_utc = now_utc
                     self._write(worker)
-            elif self._why_kept(worker.node_id) is None:
-                away.append(worker)
+            elif self._forget_error(worker.node_id) is None:
+                offline.append(worker)
         # An offline scheduler may have the only replica of some tasks.
-        away = [worker for worker in away if not self._nodes.is_scheduler(worker.node_id)]
+        offline = [worker for worker in offline if not self._nodes.is_scheduler(worker.node_id)]
         # Drained workers are kept longest.
-        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
-        surplus = max(0, len(away) - AWAY_KEPT_MAX)
-        expired = [worker.node_id for worker in away[:surplus]]
-        for worker in away[surplus:]:
-            if worker.drain_reason is None and worker.seen_utc < now_utc - AWAY_MAX_S:
+        offline.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_utc))
+        surplus = max(0, len(offline) - OFFLINE_WORKERS_MAX)
+        expired = [worker.node_id for worker in offline[:surplus]]
+        for worker in offline[surplus:]:
+            if worker.drain_reason is None and worker.seen_utc < now_utc - OUT_OF_SYNC_S_MAX:
                 expired.append(worker.node_id)
         self._forget(expired, now)
 
@@ -123,7 +123,7 @@ class WorkerExpiry:
         if row is not None and "worker" in row.roles:
             self._registry.load_row(row)
         elif worker is not None and (row is None or not row.roles):
-            if self._why_kept(node_id) is None:
+            if self._forget_error(node_id) is None:
                 self._registry.remove(node_id)
             else:
                 self._write(worker)

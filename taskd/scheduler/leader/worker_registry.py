@@ -16,17 +16,17 @@ from math import inf
 from msgspec.structs import replace
 
 from taskd.core.tasks.constraints import GPU_MEMORY_LABEL, GPU_MODEL_LABEL, matches
-from taskd.core.tasks.deliveries import owners_at_bound
+from taskd.core.tasks.deliveries import owners_at_delivery_limit
 from taskd.core.tasks.devices import DeviceLoads
 from taskd.core.tasks.groups import GroupKey, group_of
+from taskd.core.tasks.privilege_guards import rejected_kinds
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
-from taskd.core.tasks.slots import parts_by_type, slots_for
-from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX, THOUSANDTHS_PER_UNIT, WHOLE_MACHINE
+from taskd.core.tasks.slots import slot_parts_by_type, slots_for_parts
+from taskd.core.tasks.spec import ASSIGNED, MILLI_PER_UNIT, NOTIFY, NOTIFYING_MAX, WHOLE_MACHINE
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.worker_refusals import refused_by
 from taskd.protocol.messages import (
     ATTEMPTS_MAX,
-    NOTHING_OFFERED,
+    EMPTY_OFFER,
     AdoptableCommand,
     AttemptDevices,
     AttemptKey,
@@ -49,7 +49,7 @@ SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handler
 DECLARATIONS_MAX = 10_000  # Number of service types whose latest declaration is cached.
 
 
-def bounded(offer: Offer) -> Offer:
+def sanitize_offer(offer: Offer) -> Offer:
     """Deduplicate an offer's handlers by type, and drop schemas beyond the size limit.
 
     Without a schema, only the worker validates params.
@@ -71,7 +71,7 @@ class KnownWorker:
         self.info: NodeInfo | None = None
         self.is_connected = False  # whether the worker has registered on a connection that is still open
         self.drain_reason: str | None = None  # None if the worker is not drained
-        self.offer = NOTHING_OFFERED
+        self.offer = EMPTY_OFFER
         # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
         self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
@@ -79,10 +79,10 @@ class KnownWorker:
         self._limiting_services: dict[str, ServiceInfo] = {}  # services with `max_concurrent` < slots
         self._service_calls: dict[str, int] = {}  # assigned calls to the limiting services, by service name
         self._throttled_count = 0
-        self.refused_kinds = 0  # the kinds of tasks that it rejects (see tasks/worker_refusals.py)
+        self.rejected_kinds = 0  # the kinds of tasks that it rejects (see tasks/privilege_guards.py)
         self.assigned: dict[bytes, Task] = {}  # in assignment order
         self.deliveries: dict[bytes, Task] = {}  # assigned tasks that are only uploading; they use no slot or resources
-        self.notifying = 0  # assigned tasks of type `notify`
+        self.notify_count = 0  # assigned tasks of type `notify`
         self.slot_parts: dict[str, int] = {}  # parts of a slot per call, by concurrent handler type
         self._concurrent_calls = 0  # assigned tasks that share slots
         self._concurrent_parts = 0
@@ -104,7 +104,7 @@ class KnownWorker:
         self.excused_until_utc = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # measured machine usage; for display only
         self._cpus_per_slot = 0  # one slot's share of the CPUs; the default for tasks that request none
-        self._with_more_cpus: set[bytes] = set()  # task IDs
+        self._assigned_before_cpu_shrink: set[bytes] = set()  # task IDs
         self._held_devices: dict[AttemptKey, DeviceNames] = {}  # as the worker last reported them
         self._device_layout: DeviceLayout | None = None  # cache; reset on every change
         self._groups: frozenset[GroupKey] | None = None  # cache; reset on every change
@@ -142,26 +142,26 @@ class KnownWorker:
         """Apply a new offer, and recount the worker's attempts because the per-slot CPU share may have changed."""
         cpus_before = self.offer.capacity.get("cpus", 0)
         share_before = self._cpus_per_slot
-        offer = bounded(offer)
+        offer = sanitize_offer(offer)
         self.offer = offer
         self.excused_until_utc = offer.excused_until_utc
         self.has_new_offer = True
         self._policy.totals = {}
         self._with_new_capacity[self.node_id] = self
-        if offer.closed_by == "disk":
+        if offer.unavailable_code == "disk":
             self._registry.under_disk_pressure[self.node_id] = self
         else:
             self._registry.under_disk_pressure.pop(self.node_id, None)
-        self.refused_kinds = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
+        self.rejected_kinds = rejected_kinds(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset((*offer.types, *(handler.type for handler in offer.handlers), *offer.services_by_type()))
         self._set_services(offer)
-        if not offer.closed:  # Tasks on an unavailable worker keep their share.
+        if not offer.unavailable_reason:  # Tasks on an unavailable worker keep their share.
             self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
-            self._with_more_cpus = set(self.assigned)
+            self._assigned_before_cpu_shrink = set(self.assigned)
         self.used.clear()
         self._device_layout = None
-        self.slot_parts = parts_by_type(offer)
+        self.slot_parts = slot_parts_by_type(offer)
         self._concurrent_calls = 0
         self._concurrent_parts = 0
         for task in self.without_deliveries():
@@ -169,11 +169,11 @@ class KnownWorker:
             self._count_resources(task.scheduling_class, 1)
 
     def _set_services(self, offer: Offer) -> None:
-        before = self.services
+        previous = self.services
         self.services = {type: it for it in offer.services if it.state != "draining" for type in it.types}
         for type, service in self.services.items():
             # An unrelated change of the offer must not override a newer declaration by another worker.
-            if type not in before or (before[type].name, before[type].retries) != (service.name, service.retries):
+            if type not in previous or (previous[type].name, previous[type].retries) != (service.name, service.retries):
                 self._registry.declare(type, service)
         draining = [service for service in offer.services if service.state == "draining"]
         for service in draining:  # A new leader may first see a service while it is being deployed.
@@ -220,9 +220,9 @@ class KnownWorker:
         offer = self.offer
         if not self._accepts(scheduling_class):
             return False
-        if not offer.slots and not offer.closed:
+        if not offer.slots and not offer.unavailable_reason:
             return False
-        if offer.withheld_because and self._lacks_withheld_gpus(scheduling_class):
+        if offer.excluded_reason and self._has_too_few_usable_gpus(scheduling_class):
             return False
         for name, amount in scheduling_class.needs:
             if offer.capacity.get(name, 0) < amount:
@@ -238,7 +238,7 @@ class KnownWorker:
         unavailable.
         """
         offer = self.offer
-        if not offer.withheld_because:
+        if not offer.excluded_reason:
             return self.could_run(scheduling_class)
         if not self._accepts(scheduling_class):
             return False
@@ -252,11 +252,11 @@ class KnownWorker:
         """Whether the worker runs this type, and neither its own settings nor `user_max` forbid these tasks."""
         if scheduling_class.type not in self.types:
             return False
-        if scheduling_class.kinds & self.refused_kinds:
+        if scheduling_class.kinds & self.rejected_kinds:
             return False
         return not (scheduling_class.is_exclusive and self.is_too_large_for(scheduling_class))
 
-    def _lacks_withheld_gpus(self, scheduling_class: SchedulingClass) -> bool:
+    def _has_too_few_usable_gpus(self, scheduling_class: SchedulingClass) -> bool:
         """Whether too few GPUs remain for a task of this class while some are unavailable."""
         if scheduling_class.is_exclusive and self.offer.usable_gpus <= 0:
             return True  # An exclusive task expects its worker's GPUs, and would silently run without them.
@@ -267,9 +267,9 @@ class KnownWorker:
         return self._policy.is_too_large(exclusive, self.offer.full_capacity)
 
     @property
-    def may_take(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the worker can be assigned tasks."""
-        return self.is_connected and self.drain_reason is None and not self.offer.closed
+        return self.is_connected and self.drain_reason is None and not self.offer.unavailable_reason
 
     @property
     def slot_cpus(self) -> int:
@@ -279,17 +279,21 @@ class KnownWorker:
     @property
     def slots_taken(self) -> int:
         """How many slots the assigned tasks use or wait for."""
-        taken = len(self.assigned) - len(self.deliveries) - self.notifying - self._throttled_count
-        return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
+        taken = len(self.assigned) - len(self.deliveries) - self.notify_count - self._throttled_count
+        return (
+            taken - self._concurrent_calls + slots_for_parts(self._concurrent_parts)
+            if self._concurrent_calls
+            else taken
+        )
 
-    def parts_of(self, scheduling_class: SchedulingClass) -> int:
+    def slot_parts_for(self, scheduling_class: SchedulingClass) -> int:
         """Return the parts of a shared slot that a task of this class takes, or 0 if it takes a whole slot."""
         return 0 if scheduling_class.needs_own_process else self.slot_parts.get(scheduling_class.type, 0)
 
     def _fits_held_slots(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a task of this class is a concurrent call that fits in a slot already in use."""
-        parts = self.parts_of(scheduling_class)
-        return parts > 0 and slots_for(self._concurrent_parts + parts) == slots_for(self._concurrent_parts)
+        parts = self.slot_parts_for(scheduling_class)
+        return parts > 0 and slots_for_parts(self._concurrent_parts + parts) == slots_for_parts(self._concurrent_parts)
 
     def without_deliveries(self) -> Iterator[Task]:
         """Return the assigned tasks that are running or have yet to run."""
@@ -302,19 +306,21 @@ class KnownWorker:
             self._groups = frozenset(group_of(task.id, task.spec) for task in self.without_deliveries())
         return self._groups
 
-    def entries_of(self, array: bytes) -> list[Task]:
+    def array_tasks_of(self, array: bytes) -> list[Task]:
         """Return the assigned tasks that belong to this array."""
-        return [it for it in self.assigned.values() if it.spec.entry is not None and it.spec.entry.array == array]
+        return [
+            it for it in self.assigned.values() if it.spec.array_task is not None and it.spec.array_task.array == array
+        ]
 
-    def is_at_delivery_bound(self, owner: str) -> bool:
+    def is_at_delivery_limit(self, owner: str) -> bool:
         """Whether this owner's pending result uploads must finish before another task with `fetch` starts here."""
         if not self.deliveries:
             return False
         deliveries = ((task.spec.owner, task.progress) for task in self.deliveries.values())
-        return owner in owners_at_bound(deliveries, self.offer.slots)
+        return owner in owners_at_delivery_limit(deliveries, self.offer.slots)
 
     @property
-    def in_slots(self) -> list[Task]:
+    def tasks_in_slots(self) -> list[Task]:
         """The assigned tasks that use a slot or wait for a slot."""
         throttled = set(self.throttled)
         return [task for task in self.without_deliveries() if task.spec.type != NOTIFY and task not in throttled]
@@ -326,9 +332,9 @@ class KnownWorker:
     @property
     def throttled(self) -> list[Task]:
         """The assigned calls that are waiting for service capacity."""
-        return self._beyond_service_capacity(self.without_deliveries()) if self._throttled_count else []
+        return self._calls_over_service_limit(self.without_deliveries()) if self._throttled_count else []
 
-    def _beyond_service_capacity(self, tasks: Iterable[Task]) -> list[Task]:
+    def _calls_over_service_limit(self, tasks: Iterable[Task]) -> list[Task]:
         calls = Counter[str]()
         excess = []
         for task in tasks:
@@ -345,37 +351,37 @@ class KnownWorker:
         return service if is_saturated else None
 
     @property
-    def at_work(self) -> list[Task]:
+    def active_tasks(self) -> list[Task]:
         """The assigned tasks that occupy a slot, excluding prefetched tasks queued behind them."""
         waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
-        in_slots = self.in_slots
-        return in_slots[: len(in_slots) - waiting]
+        tasks_in_slots = self.tasks_in_slots
+        return tasks_in_slots[: len(tasks_in_slots) - waiting]
 
     @property
     def backlog(self) -> list[Task]:
         """The prefetched tasks waiting for a slot or for service capacity."""
         excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # 0 if the worker is unavailable
-        return self.in_slots[-excess:] + self.throttled if excess > 0 else self.throttled
+        return self.tasks_in_slots[-excess:] + self.throttled if excess > 0 else self.throttled
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the worker offers to tasks."""
-        return self.offer.capacity.get("memory", 0) // THOUSANDTHS_PER_UNIT
+        return self.offer.capacity.get("memory", 0) // MILLI_PER_UNIT
 
     @property
-    def not_begun(self) -> list[Task]:
+    def unstarted_tasks(self) -> list[Task]:
         """The assigned tasks for which the worker has reported neither a start nor a phase."""
         return [task for task in self.assigned.values() if task.state is ASSIGNED and task.progress is None]
 
     @property
-    def begun(self) -> list[Task]:
+    def started_tasks(self) -> list[Task]:
         """The tasks for which the worker has reported a start or a phase, excluding deliveries."""
         return [task for task in self.without_deliveries() if task.state is not ASSIGNED or task.progress is not None]
 
     @property
-    def may_lack_cpus(self) -> bool:
+    def may_be_short_of_cpus(self) -> bool:
         """Whether tasks from before the worker's CPU count shrank are still running, and so use more than counted."""
-        return any(task.id in self._with_more_cpus for task in self.begun)
+        return any(task.id in self._assigned_before_cpu_shrink for task in self.started_tasks)
 
     @property
     def is_overcommitted(self) -> bool:
@@ -389,7 +395,7 @@ class KnownWorker:
     def could_start(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a task of this class would start immediately. The worker must be available."""
         if scheduling_class.is_notify:
-            return self.could_run(scheduling_class) and self.notifying < NOTIFYING_MAX
+            return self.could_run(scheduling_class) and self.notify_count < NOTIFYING_MAX
         return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
 
     def load_with(self, scheduling_class: SchedulingClass) -> float:
@@ -403,7 +409,7 @@ class KnownWorker:
         if self._concurrent_calls and self._fits_held_slots(scheduling_class):
             return self.slots_taken / offer.slots
         load = (self.slots_taken + 1) / offer.slots
-        if scheduling_class.takes_share and self._cpus_per_slot:
+        if scheduling_class.takes_cpu_share and self._cpus_per_slot:
             cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times faster than max(); runs twice per task.
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
@@ -417,10 +423,10 @@ class KnownWorker:
 
     def load_with_both(self, scheduling_class: SchedulingClass, waiting: SchedulingClass) -> float:
         """Like `load_with`, but assuming that a task of class `waiting` also starts, using what it inherits."""
-        others = self.amounts(waiting)
+        others = self.resource_amounts(waiting)
         inherited = self._inherited_by(waiting)
         load = (self.slots_taken + 2 - inherited["slots"]) / self.offer.slots
-        for name, amount in self.amounts(scheduling_class).items():
+        for name, amount in self.resource_amounts(scheduling_class).items():
             if amount:
                 total = self.used.get(name, 0) + amount + others.get(name, 0) - inherited[name]
                 load = max(load, total / self.offer.capacity[name])
@@ -438,7 +444,7 @@ class KnownWorker:
         if not inherited:
             return self.load_with(waiting)
         load = (self.slots_taken + 1 - inherited["slots"]) / self.offer.slots
-        for name, amount in self.amounts(waiting).items():
+        for name, amount in self.resource_amounts(waiting).items():
             if amount:
                 load = max(load, 1 + (self.shortfall(name, amount) - inherited[name]) / self.offer.capacity[name])
         return load
@@ -454,12 +460,12 @@ class KnownWorker:
             if resource not in self.offer.devices or not (missing := self.shortfall(resource, amount)):
                 continue
             classes = (task.scheduling_class for task in self.without_deliveries() if task.spec.resources.get(resource))
-            holders = [{**self.amounts(it), "slots": 1} for it in classes if it is not None]
+            holders = [{**self.resource_amounts(it), "slots": 1} for it in classes if it is not None]
             freed = accumulate(sorted((holder[resource] for holder in holders), reverse=True))
             count = 1 + sum(total < missing for total in freed)
             for name in {"slots", *self.used} - self.offer.devices.keys():
-                least = sum(sorted(holder.get(name, 0) for holder in holders)[:count])
-                inherited[name] = max(inherited[name], least)
+                minimum = sum(sorted(holder.get(name, 0) for holder in holders)[:count])
+                inherited[name] = max(inherited[name], minimum)
         return inherited
 
     def _fragmented_load(self, loads: DeviceLoads, resource: str, amount: int) -> float:
@@ -473,7 +479,7 @@ class KnownWorker:
         on_devices = self.device_layout.loads.shortfall(resource, amount) if resource in self.offer.devices else 0
         return max(in_total, on_devices)
 
-    def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
+    def missing_resources(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
         """Return what a task of this class would be missing if the worker ran only `tasks`.
 
         Each item is "slots", "service capacity" or a resource name.
@@ -483,14 +489,14 @@ class KnownWorker:
         service = self._limiting_services.get(scheduling_class.type)
         if service is not None and sum(task.spec.type in service.types for task in tasks) >= service.max_concurrent:
             return ["service capacity"]
-        tasks = self.one_for_each_slot(tasks)
+        tasks = self.slot_holders(tasks)
         if len(tasks) >= self.offer.slots:
             return ["slots"]
-        needed = self.amounts(scheduling_class)
+        needed = self.resource_amounts(scheduling_class)
         total = Counter(needed)
         for task in tasks:
             assert task.scheduling_class is not None
-            total.update(self.amounts(task.scheduling_class))
+            total.update(self.resource_amounts(task.scheduling_class))
         loads = self.device_layout.loads_of(tasks)
         return [
             name
@@ -498,21 +504,21 @@ class KnownWorker:
             if amount and (total[name] > self.offer.capacity.get(name, 0) or loads.shortfall(name, amount))
         ]
 
-    def one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
+    def slot_holders(self, tasks: list[Task]) -> list[Task]:
         """Return one task per occupied slot, dropping tasks that take no slot or share an earlier task's slot."""
         holders = []
         shared = 0
-        throttled = set(self._beyond_service_capacity(tasks))
+        throttled = set(self._calls_over_service_limit(tasks))
         for task in tasks:
             assert task.scheduling_class is not None
-            parts = self.parts_of(task.scheduling_class)
-            shares_earlier_slot = parts > 0 and slots_for(shared + parts) == slots_for(shared)
+            parts = self.slot_parts_for(task.scheduling_class)
+            shares_earlier_slot = parts > 0 and slots_for_parts(shared + parts) == slots_for_parts(shared)
             if task.spec.type != NOTIFY and task not in throttled and not shares_earlier_slot:
                 holders.append(task)
             shared += parts
         return holders
 
-    def amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
+    def resource_amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
         """Return all resources that a task of this class uses on this worker."""
         return {"cpus": self._cpus_per_slot, **dict(self.needs_of(scheduling_class))}
 
@@ -523,13 +529,13 @@ class KnownWorker:
         return tuple((dict(scheduling_class.needs) | {"cpus": self.offer.capacity.get("cpus", 0)}).items())
 
     @property
-    def load_at_least(self) -> float:
+    def load_lower_bound(self) -> float:
         """A lower bound on `load_with` for any class. The worker must offer slots."""
         return (self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots
 
-    def has_room(self, load: float, limit: float) -> bool:
+    def has_capacity(self, load: float, load_limit: float) -> bool:
         """Whether the worker can take a task that raises its load to `load`, given the class's `load_max`."""
-        return load <= limit and len(self.assigned) < ATTEMPTS_MAX
+        return load <= load_limit and len(self.assigned) < ATTEMPTS_MAX
 
     def assign(self, task: Task) -> None:
         """Count a task's attempt as assigned to this worker."""
@@ -538,7 +544,7 @@ class KnownWorker:
         self._groups = None
         if task.record.memory_bytes == WHOLE_MACHINE:
             self.sole_task = task
-        self.notifying += task.scheduling_class.is_notify
+        self.notify_count += task.scheduling_class.is_notify
         self._count_resources(task.scheduling_class, 1)
         self._policy.count_attempt(task.scheduling_class, 1)
 
@@ -565,7 +571,7 @@ class KnownWorker:
         if task is self.sole_task:
             self.sole_task = None
         task.scheduling_class.has_slow_results = False
-        self.notifying -= task.scheduling_class.is_notify
+        self.notify_count -= task.scheduling_class.is_notify
         self._count_resources(task.scheduling_class, -1)
         self._policy.count_attempt(task.scheduling_class, -1)
 
@@ -577,13 +583,13 @@ class KnownWorker:
         used = self.used
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
             self._count_service_call(service, sign)
-        if self.slot_parts and (parts := self.parts_of(scheduling_class)):
-            slots_before = slots_for(self._concurrent_parts)
+        if self.slot_parts and (parts := self.slot_parts_for(scheduling_class)):
+            slots_before = slots_for_parts(self._concurrent_parts)
             self._concurrent_calls += sign
             self._concurrent_parts += sign * parts
-            added_slots = slots_for(self._concurrent_parts) - slots_before
+            added_slots = slots_for_parts(self._concurrent_parts) - slots_before
             used["cpus"] = used.get("cpus", 0) + added_slots * self._cpus_per_slot
-        elif scheduling_class.takes_share:
+        elif scheduling_class.takes_cpu_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._cpus_per_slot
         for name, amount in self.needs_of(scheduling_class) if scheduling_class.has_needs else ():
             used[name] = used.get(name, 0) + sign * amount
@@ -591,9 +597,9 @@ class KnownWorker:
                 self._device_layout = None
 
     def _count_service_call(self, service: ServiceInfo, sign: int) -> None:
-        before = self._service_calls.get(service.name, 0)
-        self._service_calls[service.name] = before + sign
-        if before > service.max_concurrent or before + sign > service.max_concurrent:
+        previous_count = self._service_calls.get(service.name, 0)
+        self._service_calls[service.name] = previous_count + sign
+        if previous_count > service.max_concurrent or previous_count + sign > service.max_concurrent:
             self._throttled_count += sign
             self.used["cpus"] = self.used.get("cpus", 0) - sign * self._cpus_per_slot
 
@@ -697,18 +703,18 @@ class WorkerRegistry:
 
     def limit_holders(self) -> dict[str, Counter[str]]:
         """Return the number of open attempts per limit and owner."""
-        found: dict[str, Counter[str]] = defaultdict(Counter)
+        holders: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
             for task in worker.assigned.values():
                 for name in task.spec.limits:
-                    found[name][task.spec.owner] += 1
-        return found
+                    holders[name][task.spec.owner] += 1
+        return holders
 
     def take_with_new_capacity(self) -> list[KnownWorker]:
         """Return the workers that may have gained capacity since the last call."""
-        grown = list(self.with_new_capacity.values())
+        workers = list(self.with_new_capacity.values())
         self.with_new_capacity.clear()
-        return grown
+        return workers
 
     def remove(self, node_id: int) -> None:
         """Remove a worker. It must be offline and have no tasks."""

@@ -15,8 +15,8 @@ from math import inf
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.bounds import encode_record
-from taskd.core.tasks.checkpoints import join_copies, join_origins
+from taskd.core.tasks.checkpoints import merge_origins, merge_snapshots
+from taskd.core.tasks.size_limits import encode_record
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
@@ -32,7 +32,7 @@ _NEVER = CommitId(Term(0, 0, 0), 0)
 _Token = tuple[int, tuple[int, int, int], int]
 
 
-def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
+def merge_rows(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     """Merge two rows of the same task into one row at `commit_id`.
 
     Raises:
@@ -40,23 +40,23 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     """
     my_record = decode_record(mine.record)
     their_record = decode_record(theirs.record)
-    attempts = _join_attempts(my_record.attempts, their_record.attempts)
+    attempts = _merge_attempts(my_record.attempts, their_record.attempts)
     accepted = min(
         (commit_id for commit_id in (my_record.accepted, their_record.accepted) if commit_id is not None),
         key=CommitId.rank,
         default=None,
     )
-    cancel_wanted = my_record.cancel_wanted or their_record.cancel_wanted
+    cancel_wanted = my_record.cancel_requested or their_record.cancel_requested
     versions = ((mine, my_record), (theirs, their_record))
     finished_versions = [(row, record) for row, record in versions if TaskState(row.state).is_final]
     if finished_versions:
         row, winner = max(finished_versions, key=lambda version: _decision_rank(*version))
-        attempts = _with_result_last(list(map(_closed, attempts)), TaskState(row.state), winner)
+        attempts = _with_result_last(list(map(_close_as_lost, attempts)), TaskState(row.state), winner)
         record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
         state = row.state
         finished_s = row.finished_s
     else:
-        attempts[:-1] = map(_closed, attempts[:-1])
+        attempts[:-1] = map(_close_as_lost, attempts[:-1])
         row, newest = max(versions, key=lambda version: _wait_rank(*version))
         record = Record(attempts, cancel_wanted, newest.due_utc, "", accepted, decided=None)
         state = int(_unfinished_state(record, row.state if attempts else max(mine.state, theirs.state)))
@@ -67,9 +67,9 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     changed_s = max(mine.changed_s, theirs.changed_s)
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _row_with_valid_spec(mine, theirs)
-    joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
+    merged = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
     notability = max(mine.notability, theirs.notability)
-    return replace(joined, record=encode_record(record), notability=notability).at(commit_id)
+    return replace(merged, record=encode_record(record), notability=notability).with_commit_id(commit_id)
 
 
 def _row_with_valid_spec(mine: TaskRow, theirs: TaskRow) -> TaskRow:
@@ -100,18 +100,18 @@ def _wait_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
     return max(map(_precedence, record.attempts), default=()), row.state == TaskState.DEFERRED, record.due_utc
 
 
-def _unfinished_state(record: Record, further: int) -> TaskState:
+def _unfinished_state(record: Record, furthest_state: int) -> TaskState:
     """Return the state of an unfinished merged task. `furthest_state` is the more advanced of its two versions."""
     if (current := record.open_attempt) is not None:
-        if record.cancel_wanted:
+        if record.cancel_requested:
             return TaskState.CANCELLING
         return TaskState.RUNNING if current.started_utc else TaskState.ASSIGNED
-    if further == TaskState.DEFERRED:
+    if furthest_state == TaskState.DEFERRED:
         return TaskState.DEFERRED
     if record.due_utc:
         return TaskState.RETRYING if record.attempts else TaskState.SCHEDULED
     # With no attempts, one version may still be waiting on dependencies, or the task is an array.
-    return TaskState.QUEUED if record.attempts else TaskState(further)
+    return TaskState.QUEUED if record.attempts else TaskState(furthest_state)
 
 
 def _decision_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
@@ -131,30 +131,30 @@ def _precedence(attempt: Attempt) -> tuple[object, ...]:
     return attempt.generation, _token(attempt)
 
 
-def _join_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]:
-    joined: dict[_Token, Attempt] = {}
+def _merge_attempts(ours: list[Attempt], theirs: list[Attempt]) -> list[Attempt]:
+    merged: dict[_Token, Attempt] = {}
     for attempt in (*ours, *theirs):
         token = _token(attempt)
-        known = joined.get(token)
-        joined[token] = attempt if known is None else _join_attempt(known, attempt)
-    return sorted(joined.values(), key=_precedence)
+        existing = merged.get(token)
+        merged[token] = attempt if existing is None else _merge_attempt(existing, attempt)
+    return sorted(merged.values(), key=_precedence)
 
 
-def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
+def _merge_attempt(one: Attempt, other: Attempt) -> Attempt:
     """Merge two versions of one attempt: take the more advanced one, and add what only the other one knows."""
-    further = max(one, other, key=_progress)
+    furthest = max(one, other, key=_progress)
     dispatched_utc = max(one.dispatched_utc, other.dispatched_utc)
     return replace(
-        further,
+        furthest,
         worker=max(one.worker, other.worker),
         dispatched_utc=dispatched_utc,
-        ended_utc=dispatched_utc if _is_closed_by_merge(further) else further.ended_utc,
+        ended_utc=dispatched_utc if _is_closed_by_merge(furthest) else furthest.ended_utc,
         started_utc=max(one.started_utc, other.started_utc),
         signature=max(one.signature, other.signature),
-        origin=join_origins(one.origin, other.origin),
-        copies=join_copies((*one.copies, *other.copies)),
+        origin=merge_origins(one.origin, other.origin),
+        snapshots=merge_snapshots((*one.snapshots, *other.snapshots)),
         has_run_long=one.has_run_long or other.has_run_long,
-        stopped_because=max(one.stopped_because, other.stopped_because),
+        preemption_reason=max(one.preemption_reason, other.preemption_reason),
         reserved=max(one.reserved, other.reserved),
         snapshot_work_s=max(one.snapshot_work_s, other.snapshot_work_s),
         generation=max(one.generation, other.generation),
@@ -175,7 +175,7 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
     return generation, 2, -int(outcome), attempt.ended_utc, attempt.report, attempt.reason
 
 
-def _closed(attempt: Attempt) -> Attempt:
+def _close_as_lost(attempt: Attempt) -> Attempt:
     """Mark an open attempt as lost, with values that do not depend on the order of merges."""
     if attempt.outcome is not None:
         return attempt

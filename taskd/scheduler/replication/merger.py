@@ -23,7 +23,7 @@ from taskd.protocol.messages import CommitId, MetadataKey, MetadataRow, Page, Pa
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.disk.version_vector import VersionVector
 from taskd.scheduler.leader.reconcile import Reconciler
-from taskd.scheduler.replication.merge_rules import join
+from taskd.scheduler.replication.merge_rules import merge_rows
 
 
 class _Source(Struct, eq=False):
@@ -32,7 +32,7 @@ class _Source(Struct, eq=False):
     node_id: int
     term: Term
     on_done: Callable[[float], None]
-    number: int = 1
+    next_page_number: int = 1
     metadata: dict[MetadataKey, MetadataRow] = {}  # accumulated from the pages so far
 
 
@@ -40,17 +40,17 @@ class Merger:
     """Receives pages from other schedulers, until each sender's last page is durable."""
 
     def __init__(
-        self, context: LeaderContext, follow_node: Callable[[int], None], reconciler: Reconciler | None = None
+        self, context: LeaderContext, on_node_changed: Callable[[int], None], reconciler: Reconciler | None = None
     ) -> None:
         self._context = context
         self._outbox = context.outbox
-        self._follow_node = follow_node  # called with the ID of each node whose row a merge changed
+        self._on_node_changed = on_node_changed  # called with the ID of each node whose row a merge changed
         # Receives the rows while we lead. None during a claim, when rows are written directly to disk.
         self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
         self._is_processing_page = False
-        self.leaves_unreplicated = False  # some merged rows are not covered by a version vector
+        self.has_unreplicated_rows = False  # some merged rows are not covered by a version vector
 
     @property
     def is_busy(self) -> bool:
@@ -61,18 +61,18 @@ class Merger:
         """Accept pages of `term` from `sender`, and call `on_done` when the last page is durable."""
         self._sources[sender] = _Source(sender, term, on_done)
 
-    def forget(self, sender: int) -> None:
+    def drop_sender(self, sender: int) -> None:
         """Stop expecting pages from `sender`. Rows already merged are kept."""
         source = self._sources.pop(sender, None)
         if source is not None:
-            self.leaves_unreplicated = True
+            self.has_unreplicated_rows = True
             self._pages = deque((other, page) for other, page in self._pages if other is not source)
 
     def on_page(self, sender: int, page: Page, now: float) -> None:
         """Queue a page that has arrived. An unexpected page is ignored."""
         source = self._sources.get(sender)
-        if source is not None and (source.term, source.number) == (page.term, page.number):
-            source.number += 1
+        if source is not None and (source.term, source.next_page_number) == (page.term, page.number):
+            source.next_page_number += 1
             self._pages.append((source, page))
             self._process_next_page(now)
 
@@ -84,30 +84,30 @@ class Merger:
         source, page = self._pages.popleft()
         ids = [row.id for row in page.rows]
         in_memory = self._reconciler.tasks if self._reconciler is not None else ()
-        self._context.read_rows(ids, partial(self._merge_page, source, page), now, but=in_memory)
+        self._context.read_rows(ids, partial(self._merge_page, source, page), now, exclude=in_memory)
 
-    def _merge_page(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
+    def _merge_page(self, source: _Source, page: Page, stored_rows: dict[bytes, TaskRow], now: float) -> None:
         """Merge a page's rows with the local ones (in memory or in `stored_rows`), then apply the sender's purges."""
-        if self._is_given_up(source):
+        if self._is_abandoned(source):
             self._drop_page(now)
             return
-        theirs = VersionVector(page.version_vector)
+        their_versions = VersionVector(page.version_vector)
         reconciler = self._reconciler
         for row in page.rows:
             in_memory = reconciler.row_in_memory(row.id) if reconciler is not None else None
-            self._merge(row, in_memory or found.get(row.id), theirs, now)
+            self._merge_row(row, in_memory or stored_rows.get(row.id), their_versions, now)
         source.metadata.update((row.key, row) for row in page.metadata)
         if reconciler is None and page.rows:
-            if any(not theirs.covers(row.commit_id) for row in page.rows):
-                self.leaves_unreplicated = True  # These rows were already unreplicated at the sender.
-            if self.leaves_unreplicated or not page.is_last:
-                self._outbox.expect_unreplicated(has_unreplicated=True)
+            if any(not their_versions.covers(row.commit_id) for row in page.rows):
+                self.has_unreplicated_rows = True  # These rows were already unreplicated at the sender.
+            if self.has_unreplicated_rows or not page.is_last:
+                self._outbox.set_has_unreplicated(has_unreplicated=True)
         if page.present is not None:
-            self._follow_purges(source, page, now)
+            self._apply_purges(source, page, now)
         else:
             self._finish_page(source, page, now)
 
-    def _is_given_up(self, source: _Source) -> bool:
+    def _is_abandoned(self, source: _Source) -> bool:
         """Whether the sender has disconnected since this page arrived. The sender may have started a new stream."""
         return self._sources.get(source.node_id) is not source
 
@@ -116,7 +116,7 @@ class Merger:
         self._is_processing_page = False
         self._process_next_page(now)
 
-    def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
+    def _apply_purges(self, source: _Source, page: Page, now: float) -> None:
         """Purge the tasks that the sender has purged, then finish the page.
 
         The page lists all IDs that the sender has in a range. If the sender once had one of our tasks in that range but
@@ -125,15 +125,15 @@ class Merger:
         outbox = self._outbox
         reconciler = self._reconciler
         present = frozenset(page.present or ())
-        theirs = VersionVector(page.version_vector)
+        their_versions = VersionVector(page.version_vector)
         after: bytes | None = page.after  # where to continue; None at the end of the range
 
-        def read_own_ids(now: float) -> None:
+        def read_local_ids(now: float) -> None:
             assert after is not None
             start = after
-            self._context.read(lambda call: ReadIds(call, start), on_own_ids)
+            self._context.read(lambda call: ReadIds(call, start), on_local_ids)
 
-        def on_own_ids(event: IdsRead, now: float) -> None:
+        def on_local_ids(event: IdsRead, now: float) -> None:
             """Select the local IDs in the page's range that the sender does not list."""
             nonlocal after
             ids = [task_id for task_id in event.ids if not page.until or task_id <= page.until]
@@ -145,12 +145,12 @@ class Merger:
 
         def purge_unlisted(event: RowsRead, now: float) -> None:
             """Purge the rows that the sender has purged, then reread changed rows or continue with the next IDs."""
-            if self._is_given_up(source):
+            if self._is_abandoned(source):
                 self._drop_page(now)
                 return
             changed: list[bytes] = []  # tasks that changed during the read
             for row in event.rows:
-                if not _was_purged(row, theirs):
+                if not _was_purged(row, their_versions):
                     continue
                 if outbox.is_outdated(row.id, row):
                     changed.append(row.id)
@@ -161,13 +161,13 @@ class Merger:
             if changed:
                 self._context.after_commit(lambda now: read_unlisted_rows(changed))
             elif after is not None:
-                read_own_ids(now)
+                read_local_ids(now)
             else:
                 # Record the purge even if we had none of its tasks: other schedulers may have missed it.
-                outbox.remember_purge(outbox.commit_id)
+                outbox.record_purge(outbox.commit_id)
                 self._finish_page(source, page, now)
 
-        self._context.after_commit(read_own_ids)  # Commit our changes first, because reads see only durable rows.
+        self._context.after_commit(read_local_ids)  # Commit our changes first, because reads see only durable rows.
 
     def _finish_page(self, source: _Source, page: Page, now: float) -> None:
         """Acknowledge a page that has been merged, and continue with the next page."""
@@ -180,18 +180,20 @@ class Merger:
         self._is_processing_page = False
         self._process_next_page(now)
 
-    def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], theirs: VersionVector) -> None:
+    def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], their_versions: VersionVector) -> None:
         """Merge the sender's metadata. Announce the settings that were overwritten, and report the changed nodes."""
         common = self._context.common
         nodes_before = dict(common.nodes)
-        for lost in common.metadata.merge(rows, theirs):
-            what = f"{lost.kind} {lost.name}"
+        for overwritten in common.metadata.merge(rows, their_versions):
+            description = f"{overwritten.kind} {overwritten.name}"
             self._outbox.after_durable(
-                AnnounceNode("setting.replaced", lost.commit_id.term.node_id, what, owner=lost.owner)
+                AnnounceNode(
+                    "setting.replaced", overwritten.commit_id.term.node_id, description, owner=overwritten.owner
+                )
             )
         for node_id in nodes_before | dict(common.nodes):
             if nodes_before.get(node_id) != common.nodes.get(node_id):
-                self._follow_node(node_id)
+                self._on_node_changed(node_id)
 
     def _on_last_page_durable(self, source: _Source, now: float) -> None:
         """Report that the merge with this sender is complete, unless it was abandoned in the meantime."""
@@ -201,37 +203,41 @@ class Merger:
 
     # -- Merging a single row ------------------------------------------------------------------------------------------
 
-    def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: VersionVector, now: float) -> None:
+    def _merge_row(self, row: TaskRow, local_row: TaskRow | None, their_versions: VersionVector, now: float) -> None:
         """Merge the sender's `row` with the local row of the same task (see the module docstring for the rules)."""
-        if mine is None:
+        if local_row is None:
             accepted = decode_record(row.record).accepted
             if accepted is None or not self._outbox.version_vector.covers(accepted):
                 self._write(row, None, now)
             elif not self._outbox.version_vector.covers(row.commit_id):
                 self._outbox.repeat_purge(row.id)  # A standby may have received this change from the other leader.
-        elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
+        elif local_row.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
             pass  # Our row already includes their change.
-        elif self._reconciler is None and theirs.covers(mine.commit_id):
-            self._write(row, mine, now)
+        elif self._reconciler is None and their_versions.covers(local_row.commit_id):
+            self._write(row, local_row, now)
         else:
             # Written even if the content equals our row's, because all stores must end up with the same row.
-            joined = join(mine, row, self._outbox.commit_id)
+            merged = merge_rows(local_row, row, self._outbox.commit_id)
             if (
-                mine.finished_s
+                local_row.finished_s
                 and row.finished_s
-                and _deciding_commit(mine) == _deciding_commit(joined) != _deciding_commit(row)
+                and _deciding_commit(local_row) == _deciding_commit(merged) != _deciding_commit(row)
             ):
                 self._announce_superseded(
-                    row, mine
+                    row, local_row
                 )  # Our result wins. Notify clients that saw the other leader's result.
-            self._write(joined, mine, now)
+            self._write(merged, local_row, now)
 
-    def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
+    def _write(self, row: TaskRow, local_row: TaskRow | None, now: float) -> None:
         """Store a merged row in place of `local_row`, and notify clients if that replaces the task's result."""
-        if mine is not None and mine.state >= TaskState.SUCCEEDED and _deciding_commit(mine) != _deciding_commit(row):
-            self._announce_superseded(mine, row)
+        if (
+            local_row is not None
+            and local_row.state >= TaskState.SUCCEEDED
+            and _deciding_commit(local_row) != _deciding_commit(row)
+        ):
+            self._announce_superseded(local_row, row)
         if self._reconciler is not None:
-            self._reconciler.adopt(row, mine, now)
+            self._reconciler.adopt(row, local_row, now)
         else:
             self._outbox.write_received_rows([row])
 
@@ -239,24 +245,24 @@ class Merger:
         before = TaskState(loser.state)
         after = TaskState(winner.state)
         self._outbox.after_durable(Superseded(loser.id, before, after))
-        fields: dict[str, object] = {"task": loser.id.hex(), "before": before.word, "after": after.word}
+        fields: dict[str, object] = {"task": loser.id.hex(), "before": before.display_name, "after": after.display_name}
         self._outbox.after_durable(Log("warning", "a result was superseded by a result from another leader", fields))
 
 
-def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
+def _was_purged(row: TaskRow, their_versions: VersionVector) -> bool:
     """Whether a scheduler that does not have this task has purged it.
 
     True if its version vector covers the task's last change. For an unfinished task, covering the acceptance and all
     attempts is enough: the task finished on that scheduler, and our only later change was to make it ready.
     """
-    if theirs.covers(row.commit_id):
+    if their_versions.covers(row.commit_id):
         return True
     if row.state >= TaskState.SUCCEEDED:
         return False
     record = decode_record(row.record)
-    if record.accepted is None or not theirs.covers(record.accepted):
+    if record.accepted is None or not their_versions.covers(record.accepted):
         return False
-    return all(theirs.covers(CommitId(attempt.term, attempt.lsn)) for attempt in record.attempts)
+    return all(their_versions.covers(CommitId(attempt.term, attempt.lsn)) for attempt in record.attempts)
 
 
 def _deciding_commit(row: TaskRow) -> CommitId | None:

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 
 from taskd.core.batches import batches
-from taskd.core.effects import ReadIds, ReadLacking, ReadRows
+from taskd.core.effects import ReadIds, ReadMissingRows, ReadRows
 from taskd.core.events import IdsRead, RowsRead
 from taskd.core.tasks.spec import encode
 from taskd.protocol.messages import CommitId, MetadataRow, Page, PageTaken, TaskRow, Term
@@ -34,18 +34,22 @@ class PageSender:
         self._reads = reads
         self._streams: dict[int, _Stream] = {}
 
-    def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
+    def start(self, receiver: int, term: Term, their_versions: VersionVector) -> None:
         """Start sending `receiver` the rows that it is missing, in response to its message for `term`.
 
         If the receiver may have missed a purge, it is also sent all our task IDs. All our rows must be durable.
         """
         last_purge = self._outbox.last_purge
-        must_send_ids = last_purge is not None and not theirs.covers(last_purge)
-        ours = self._outbox.version_vector
-        ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.changed_between(theirs, ours)
+        must_send_ids = last_purge is not None and not their_versions.covers(last_purge)
+        our_versions = self._outbox.version_vector
+        ids = (
+            None
+            if self._outbox.has_unreplicated
+            else self._outbox.recent_changes.changed_between(their_versions, our_versions)
+        )
         metadata = list(self._outbox.durable_metadata.values())
         stream = self._streams[receiver] = _Stream(
-            receiver, term, theirs, ours.commit_ids(), metadata, must_send_ids, ids
+            receiver, term, their_versions, our_versions.commit_ids(), metadata, must_send_ids, ids
         )
         self._advance(stream)
 
@@ -60,9 +64,13 @@ class PageSender:
         and would start a second concurrent read that overwrites the rows of the first.
         """
         stream = self._streams.get(receiver)
-        if stream is None or not stream.is_sent or (stream.term, stream.page_number) != (message.term, message.number):
+        if (
+            stream is None
+            or not stream.is_awaiting_ack
+            or (stream.term, stream.page_number) != (message.term, message.number)
+        ):
             return
-        stream.is_sent = False
+        stream.is_awaiting_ack = False
         self._advance(stream)
 
     def sent_count(self, receiver: int) -> int:
@@ -85,8 +93,8 @@ class PageSender:
             self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
         elif stream.ids is None and stream.cursor is not None:
             after = stream.cursor
-            version_vector = stream.theirs.commit_ids()
-            self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
+            version_vector = stream.their_versions.commit_ids()
+            self._read(stream, lambda call: ReadMissingRows(call, version_vector, after), self._on_rows)
         elif stream.must_send_ids:
             after = stream.ids_sent_up_to
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
@@ -96,14 +104,14 @@ class PageSender:
             if not stream.metadata:
                 self._streams.pop(stream.receiver, None)
 
-    def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
+    def _read(self, stream: _Stream, make_read: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
         """Request a read, and call `then` with the result unless the stream has since been stopped or replaced."""
 
-        def answered(event: Any, now: float) -> None:
+        def on_read(event: Any, now: float) -> None:
             if self._streams.get(stream.receiver) is stream:
                 then(stream, event)
 
-        self._reads.request(make, answered)
+        self._reads.request(make_read, on_read)
 
     def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
         stream.rows = list(event.rows)
@@ -130,13 +138,13 @@ class PageSender:
         until: bytes = b"",
     ) -> None:
         stream.page_number += 1
-        stream.is_sent = True
+        stream.is_awaiting_ack = True
         stream.sent_count += len(rows)
         page = Page(
             stream.term,
             stream.page_number,
             rows,
-            stream.ours,
+            stream.our_versions,
             is_last=is_last,
             present=present,
             after=after,
@@ -151,13 +159,13 @@ class _Stream(Struct, eq=False):
 
     receiver: int
     term: Term
-    theirs: VersionVector
-    ours: tuple[CommitId, ...]
+    their_versions: VersionVector
+    our_versions: tuple[CommitId, ...]
     metadata: list[MetadataRow]  # unsent rows as of `our_versions`; sent after all tasks
     must_send_ids: bool
     ids: list[bytes] | None  # tasks still to be read; None: scan the table
     page_number: int = 0
-    is_sent: bool = False  # page `page_number` was sent and is not yet acknowledged
+    is_awaiting_ack: bool = False  # page `page_number` was sent and is not yet acknowledged
     sent_count: int = 0  # the number of tasks sent
     rows: list[TaskRow] = []  # rows that were read but not sent yet
     cursor: bytes | None = b""  # where the table scan continues; None at the end
@@ -165,15 +173,15 @@ class _Stream(Struct, eq=False):
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """Remove and return the rows for the next page."""
-        taken = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
-        self.rows = self.rows[len(taken) :]
-        return taken
+        batch = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
+        self.rows = self.rows[len(batch) :]
+        return batch
 
     def take_metadata(self) -> tuple[MetadataRow, ...]:
         """Remove and return the metadata for the next page."""
-        taken = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
-        self.metadata = self.metadata[len(taken) :]
-        return taken
+        batch = next(batches(self.metadata, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
+        self.metadata = self.metadata[len(batch) :]
+        return batch
 
 
 def task_bytes(row: TaskRow) -> int:

@@ -19,13 +19,13 @@ _STATES = frozenset(TaskState)
 _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANCELLING})
 
 
-def first_problem(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> str:
+def validate_rows(rows: Iterable[TaskRow], metadata: Iterable[MetadataRow]) -> str:
     """Return an error message for the first invalid row, or "" if all rows are valid."""
     for node in metadata:
         if node.kind == "node" and not _is_valid_node(node):
             return f"the row of node {node.name!a} cannot be read"
     for row in rows:
-        problem = _problem(row)
+        problem = _validate_task_row(row)
         if problem:
             return f"task {row.id.hex()}: {problem}"
     return ""
@@ -40,7 +40,7 @@ def _is_valid_node(row: MetadataRow) -> bool:
     return (row.owner, row.name) == ("", str(node_id))
 
 
-def _problem(row: TaskRow) -> str:
+def _validate_task_row(row: TaskRow) -> str:
     """Return an error message for an invalid task row, or "" if it is valid."""
     try:
         spec = decode_spec(row.spec)
@@ -62,7 +62,7 @@ def _problem(row: TaskRow) -> str:
     if not all(map(isfinite, _times(row, spec, record))):
         return "one of its times is not a number"
     if (record.open_attempt is not None) != (row.state in _WITH_ATTEMPT):
-        return f"its attempts do not match the state {TaskState(row.state).word}"
+        return f"its attempts do not match the state {TaskState(row.state).display_name}"
     return ""
 
 

@@ -41,13 +41,13 @@ class Standby:
         self._metadata = metadata
         self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
-        self._is_in_parts = False
+        self._has_partial_commit = False
         # Changes streamed while catching up. Pages that were read earlier do not include them.
-        self._covered_meanwhile: list[msg.CommitId] = []
-        self._purged_meanwhile: set[bytes] = set()
-        self._metadata_meanwhile: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # with its LSN
-        self._metadata_of_pages: dict[msg.MetadataKey, msg.MetadataRow] = {}
-        self._metadata_of_parts: list[msg.MetadataRow] = []
+        self._commits_during_catch_up: list[msg.CommitId] = []
+        self._purged_during_catch_up: set[bytes] = set()
+        self._metadata_during_catch_up: dict[msg.MetadataKey, tuple[int, msg.MetadataRow]] = {}  # with its LSN
+        self._page_metadata: dict[msg.MetadataKey, msg.MetadataRow] = {}
+        self._partial_commit_metadata: list[msg.MetadataRow] = []
         # The most recent commits. The leader streams commits while writing them, so they may not be on its disk yet.
         self._unconfirmed: tuple[msg.CommitId, ...] = ()
 
@@ -55,7 +55,7 @@ class Standby:
         """Replicate the leader of `term` from now on. The caller has already added the term to the outbox."""
         if self.term == term and self.stage is not Stage.IDLE:
             return
-        self.leave()
+        self.unfollow()
         self.term = term
         self._attach()
 
@@ -65,32 +65,32 @@ class Standby:
         self.in_sync_since = None
         self._page_number = 1
         self._streamed_lsn = 0
-        self._is_in_parts = False
-        self._covered_meanwhile = []
-        self._purged_meanwhile = set()
-        self._metadata_meanwhile = {}
-        self._metadata_of_pages = {}
-        self._metadata_of_parts = []
+        self._has_partial_commit = False
+        self._commits_during_catch_up = []
+        self._purged_during_catch_up = set()
+        self._metadata_during_catch_up = {}
+        self._page_metadata = {}
+        self._partial_commit_metadata = []
         self._unconfirmed = ()
         term = self.term
         assert term is not None
 
-        def durable(now: float) -> None:
+        def on_durable(now: float) -> None:
             if self.term == term and self.stage is Stage.ATTACHING:
                 attach = msg.Attach(term, self._outbox.version_vector.commit_ids(), self._outbox.has_unreplicated)
                 self._outbox.send(term.node_id, attach)
                 if self._outbox.is_shared:
                     self.stage = Stage.IN_SYNC
 
-        self._outbox.after_durable(Continue(durable))
+        self._outbox.after_durable(Continue(on_durable))
 
-    def leave(self) -> None:
+    def unfollow(self) -> None:
         if self.term is not None:
             self._page_sender.stop(self.term.node_id)
         self.term = None
         self.stage = Stage.IDLE
 
-    def _is_of_leader(self, sender: int, term: msg.Term) -> bool:
+    def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
         return term == self.term and sender == term.node_id
 
     def leader_commits(self) -> list[msg.CommitId]:
@@ -106,7 +106,7 @@ class Standby:
             commit_ids.append(msg.CommitId(self.term, unconfirmed[self.term] - 1))
         return commit_ids
 
-    def leader_has(self, commit_id: msg.CommitId) -> bool:
+    def leader_has_commit(self, commit_id: msg.CommitId) -> bool:
         """Whether this commit is known to be durable on the leader.
 
         While we are in sync, that holds for all our commits except the most recent, which the leader may still be
@@ -125,40 +125,40 @@ class Standby:
 
     def on_wanted(self, sender: int, message: msg.Wanted) -> None:
         """Start sending the leader the missing rows that it requested."""
-        if self._is_of_leader(sender, message.term):
+        if self._is_from_leader(sender, message.term):
             self._page_sender.start(sender, message.term, VersionVector(message.version_vector))
 
     # -- Receiving rows from the leader --------------------------------------------------------------------------------
 
     def on_page(self, sender: int, page: msg.Page, now: float) -> None:
         """Store and acknowledge a page of missed rows. After the last page, we are in sync."""
-        if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
+        if not self._is_from_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
         if page.number != self._page_number:
             return
         self.stage = Stage.CATCHING_UP
         self._page_number += 1
         outbox = self._outbox
-        purged = self._purged_meanwhile
+        purged = self._purged_during_catch_up
         outbox.write_received_rows(row for row in page.rows if row.id not in purged)
-        self._metadata_of_pages.update((row.key, row) for row in page.metadata)
+        self._page_metadata.update((row.key, row) for row in page.metadata)
         pages_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
-            outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
+            outbox.apply_remote_purge(Purge(page.after, page.until, page.present, page.version_vector))
             # Do this on every page: if this node becomes leader before the last one, it must propagate these purges.
-            outbox.remember_purge(msg.CommitId(page.term, pages_lsn))
+            outbox.record_purge(msg.CommitId(page.term, pages_lsn))
         if not page.is_last:
             if page.rows:
-                outbox.expect_unreplicated(has_unreplicated=True)
+                outbox.set_has_unreplicated(has_unreplicated=True)
             self._send_when_durable(msg.PageTaken(page.term, page.number))
             return
         self._write_metadata(pages_lsn)
         outbox.advance_version_vector(page.version_vector)
         self._streamed_lsn = max(self._streamed_lsn, pages_lsn)
-        outbox.advance_version_vector([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
-        self._covered_meanwhile = []
-        self._purged_meanwhile = set()
-        outbox.expect_unreplicated(has_unreplicated=self._is_in_parts)
+        outbox.advance_version_vector([*self._commits_during_catch_up, msg.CommitId(page.term, self._streamed_lsn)])
+        self._commits_during_catch_up = []
+        self._purged_during_catch_up = set()
+        outbox.set_has_unreplicated(has_unreplicated=self._has_partial_commit)
         self.stage = Stage.IN_SYNC
         self.in_sync_since = now
         self._send_when_durable(msg.Replicated(page.term, self._streamed_lsn))
@@ -169,58 +169,58 @@ class Standby:
 
         The pages reflect commits up to `pages_lsn`. No local metadata is lost, because the leader merged it first.
         """
-        rows = self._metadata_of_pages
-        for lsn, row in self._metadata_meanwhile.values():
+        rows = self._page_metadata
+        for lsn, row in self._metadata_during_catch_up.values():
             if lsn > pages_lsn:
                 row.apply_to(rows)
         self._metadata.replace_all(rows)
-        self._metadata_of_pages = {}
-        self._metadata_meanwhile = {}
+        self._page_metadata = {}
+        self._metadata_during_catch_up = {}
 
     def on_replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         """Store a commit, or part of one, streamed by the leader."""
-        if not self._is_of_leader(sender, message.term):
+        if not self._is_from_leader(sender, message.term):
             return
         outbox = self._outbox
         if self._streamed_lsn and message.lsn not in (self._streamed_lsn, self._streamed_lsn + 1):
             if message.lsn > self._streamed_lsn:
                 # A commit was skipped, which cannot happen on a healthy connection. Reattach to avoid a gap.
-                outbox.at_once(Log("error", "missed a commit from the leader", {"lsn": self._streamed_lsn + 1}))
+                outbox.emit_now(Log("error", "missed a commit from the leader", {"lsn": self._streamed_lsn + 1}))
                 self._attach()
             return
         if message.rows:
             outbox.write_received_rows(message.rows)
             outbox.after_durable(AnnounceRows(list(message.rows)))
-        self._metadata_of_parts += message.metadata
+        self._partial_commit_metadata += message.metadata
         commit_id = msg.CommitId(message.term, message.lsn)
         if message.purged:
             outbox.purge(list(message.purged))
-            outbox.remember_purge(commit_id)
+            outbox.record_purge(commit_id)
             if self.stage is not Stage.IN_SYNC:
-                self._purged_meanwhile.update(message.purged)
-        self._is_in_parts = not message.is_last
-        if self._is_in_parts or (message.rows and self.stage is not Stage.IN_SYNC):
-            outbox.expect_unreplicated(has_unreplicated=True)
+                self._purged_during_catch_up.update(message.purged)
+        self._has_partial_commit = not message.is_last
+        if self._has_partial_commit or (message.rows and self.stage is not Stage.IN_SYNC):
+            outbox.set_has_unreplicated(has_unreplicated=True)
         if not message.is_last:
             return
         self._streamed_lsn = message.lsn
         self._unconfirmed = (*message.version_vector, commit_id)
-        metadata = self._metadata_of_parts
-        self._metadata_of_parts = []
+        metadata = self._partial_commit_metadata
+        self._partial_commit_metadata = []
         if self.stage is Stage.IN_SYNC:
             self._metadata.apply(metadata)
             outbox.advance_version_vector(self._unconfirmed)
-            outbox.expect_unreplicated(has_unreplicated=False)
+            outbox.set_has_unreplicated(has_unreplicated=False)
             self._send_when_durable(msg.Replicated(message.term, message.lsn))
         else:
-            self._covered_meanwhile += message.version_vector
-            self._metadata_meanwhile.update((row.key, (message.lsn, row)) for row in metadata)
+            self._commits_during_catch_up += message.version_vector
+            self._metadata_during_catch_up.update((row.key, (message.lsn, row)) for row in metadata)
 
     def _send_when_durable(self, message: msg.PageTaken | msg.Replicated) -> None:
         """Send `message` once all writes so far are durable, unless we follow a different leader by then."""
 
-        def durable(now: float) -> None:
+        def on_durable(now: float) -> None:
             if self.term == message.term:
-                self._outbox.at_once(Send(message.term.node_id, message))
+                self._outbox.emit_now(Send(message.term.node_id, message))
 
-        self._outbox.after_durable(Continue(durable))
+        self._outbox.after_durable(Continue(on_durable))

@@ -25,8 +25,8 @@ from taskd.scheduler.disk.version_vector import VersionVector
 from taskd.scheduler.replication.merger import Merger
 from taskd.scheduler.replication.page_sender import PAGE_BYTES, encoded_bytes, task_bytes
 
-PUT_OFF_S = 10.0
-EVERYTHING = 1 << 63  # the acknowledged LSN of a scheduler that shares our database
+HAND_OVER_RETRY_S = 10.0
+LSN_MAX = 1 << 63  # the acknowledged LSN of a scheduler that shares our database
 PART_ROWS = 2000
 
 
@@ -46,7 +46,7 @@ class StandbyView(Struct, frozen=True):
     stage: str
     lag_commits: int
     lag_s: float
-    given: int = 0  # during catch-up
+    sent_tasks: int = 0  # during catch-up
 
 
 class _UnconfirmedCommits(Struct):
@@ -56,7 +56,7 @@ class _UnconfirmedCommits(Struct):
     commit_ids: Sequence[msg.CommitId]
 
 
-class _Attached(Struct, eq=False):
+class _AttachedStandby(Struct, eq=False):
     """Replication state of one attached standby."""
 
     info: msg.NodeInfo
@@ -76,15 +76,15 @@ class StandbyTracker:
     `on_merge_complete` is called once a standby has sent all rows that we were missing.
     """
 
-    def __init__(self, context: LeaderContext, merger: Merger, merged: Callable[[float], None]) -> None:
+    def __init__(self, context: LeaderContext, merger: Merger, on_merge_complete: Callable[[float], None]) -> None:
         self._context = context
         self._term = context.term
         self._outbox = context.outbox
         self._page_sender = context.common.sender
         self._merger = merger
         self._nodes = context.common.nodes
-        self._merged = merged
-        self._standbys: dict[int, _Attached] = {}
+        self._on_merge_complete = on_merge_complete
+        self._standbys: dict[int, _AttachedStandby] = {}
         self._expected: set[int] = set()  # standbys expected to follow us since we became leader
         self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
         self.last_lsn = 0  # LSN of the last streamed commit
@@ -94,7 +94,7 @@ class StandbyTracker:
         self._is_replicated = False  # "durability.replicated" was announced, and still applies
         self._waiting_calls: deque[tuple[int, int]] = deque()  # (call, LSN) pairs waiting for all standbys
 
-    def expect(self, node_ids: Iterable[int], now: float) -> None:
+    def expect_standbys(self, node_ids: Iterable[int], now: float) -> None:
         """Make replies wait briefly for these connected schedulers, which are about to become standbys.
 
         Otherwise the first commits after a failover would not be replicated.
@@ -102,13 +102,13 @@ class StandbyTracker:
         if self._outbox.is_shared:
             return
         self._expected = set(node_ids)
-        self._outbox.needs_copy = True
+        self._outbox.needs_replication = True
         self._progress_at = now
-        self._check_copies(now)
+        self._update_durability(now)
 
-    def expect_nobody(self, now: float) -> None:
+    def expect_no_standbys(self, now: float) -> None:
         """Handle having no other known scheduler connected: report local durability if none attaches in time."""
-        self._stop_waiting_at = now + self._context.settings.copy_wait_s
+        self._stop_waiting_at = now + self._context.settings.replication_wait_s
 
     # -- Attached standbys ---------------------------------------------------------------------------------------------
 
@@ -116,13 +116,13 @@ class StandbyTracker:
         """Attach a standby: first merge the rows that we are missing, then send the rows that it is missing."""
         node_id = node.node_id
         self._page_sender.stop(node_id)
-        self._merger.forget(node_id)
+        self._merger.drop_sender(node_id)
         self.last_joined_lsn = self._outbox.lsn
         if self._outbox.is_shared:
-            self._standbys[node_id] = _Attached(node, VersionVector(), now, StandbyStage.IN_SYNC, EVERYTHING)
+            self._standbys[node_id] = _AttachedStandby(node, VersionVector(), now, StandbyStage.IN_SYNC, LSN_MAX)
             return
-        self._standbys[node_id] = _Attached(node, VersionVector(message.version_vector), now)
-        self._check_copies(now)
+        self._standbys[node_id] = _AttachedStandby(node, VersionVector(message.version_vector), now)
+        self._update_durability(now)
         if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_unreplicated:
             self._catch_up(node_id, now)
             return
@@ -132,7 +132,7 @@ class StandbyTracker:
     def _on_merged(self, node_id: int, now: float) -> None:
         """After merging a standby's rows, notify the leader and start catching the standby up."""
         self.last_joined_lsn = self._outbox.lsn
-        self._merged(now)
+        self._on_merge_complete(now)
         if node_id in self._standbys:
             self._catch_up(node_id, now)
 
@@ -145,7 +145,7 @@ class StandbyTracker:
         # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
             standby.unconfirmed.append(_UnconfirmedCommits(self.last_lsn, self._in_flight.version_vector))
-            for part in _parts(self._term, self._in_flight, self.last_lsn):
+            for part in _split_commit(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
         self._page_sender.start(node_id, self._term, standby.version_vector)
 
@@ -158,22 +158,22 @@ class StandbyTracker:
         self._expected.discard(node_id)
         if standby is None:
             if not self._expected and not self._is_replicated:
-                self._check_copies(now, 0.0)  # No other standby is expected, so stop waiting immediately.
+                self._update_durability(now, 0.0)  # No other standby is expected, so stop waiting immediately.
             return
         self._page_sender.stop(node_id)
-        self._merger.forget(node_id)
+        self._merger.drop_sender(node_id)
         if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
-            held_until = now if standby.behind_since is None else standby.behind_since
-            self._store_row_of(standby, held_until)
-            self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
-        self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
+            in_sync_until = now if standby.behind_since is None else standby.behind_since
+            self._persist_standby(standby, in_sync_until)
+            self._outbox.emit_now(AnnounceNode("standby.gone", node_id, standby.info.name))
+        self._update_durability(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
 
-    def remember_all(self, now: float) -> None:
+    def persist_in_sync(self, now: float) -> None:
         """Persist which standbys are in sync. A scheduler that is out of sync for days is no longer waited for."""
         for node_id in self.in_sync:
-            self._store_row_of(self._standbys[node_id], now)
+            self._persist_standby(self._standbys[node_id], now)
 
-    def _store_row_of(self, standby: _Attached, in_sync_at: float) -> None:
+    def _persist_standby(self, standby: _AttachedStandby, in_sync_at: float) -> None:
         """Store when a standby was last in sync, and which commits it has acknowledged."""
         self._nodes.write_scheduler(standby.info, self._context.utc(in_sync_at), standby.confirmed.commit_ids())
 
@@ -183,11 +183,11 @@ class StandbyTracker:
         return standby is not None and standby.confirmed.covers(commit_id)
 
     @property
-    def expects_copy(self) -> bool:
+    def expects_replica(self) -> bool:
         """Whether a task accepted now will be replicated: a standby is in sync, or is expected early in the term."""
         if self._outbox.is_shared:
-            return self._outbox.is_store_copied
-        return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_replicated)
+            return self._outbox.is_store_replicated
+        return bool(self.in_sync) or (self._outbox.needs_replication and not self._is_replicated)
 
     @property
     def in_sync(self) -> list[int]:
@@ -199,9 +199,9 @@ class StandbyTracker:
         """The monotonic time at which an in-sync standby most recently caught up; -inf if there is none."""
         return max((self._standbys[node_id].since for node_id in self.in_sync), default=-inf)
 
-    def away(self, now: float) -> list[msg.NodeRow]:
+    def unsynced_schedulers(self, now: float) -> list[msg.NodeRow]:
         """Return the schedulers that were recently part of the cluster but are not in sync now."""
-        return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
+        return self._nodes.absent_schedulers(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
     @property
     def is_merging(self) -> bool:
@@ -209,7 +209,7 @@ class StandbyTracker:
 
     def has_all_commits(self, now: float) -> bool:
         """Whether we have every other scheduler's commits."""
-        return not self._merger.is_busy and not self.away(now)
+        return not self._merger.is_busy and not self.unsynced_schedulers(now)
 
     def is_caught_up(self, node_id: int) -> bool:
         """Whether a standby is in sync and has acknowledged every commit so far."""
@@ -242,7 +242,7 @@ class StandbyTracker:
             for node_id, standby in self._standbys.items()
             if standby.stage is not StandbyStage.MERGING
         ]
-        parts = _parts(self._term, commit, lsn) if receivers else []
+        parts = _split_commit(self._term, commit, lsn) if receivers else []
         for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
@@ -272,84 +272,84 @@ class StandbyTracker:
             standby.stage = StandbyStage.IN_SYNC
             standby.since = now
             self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
-            self._store_row_of(standby, now)
+            self._persist_standby(standby, now)
             if is_new:
-                self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
-            self._check_copies(now)
+                self._outbox.emit_now(AnnounceNode("standby.in_sync", sender, standby.info.name))
+            self._update_durability(now)
         if standby.stage is not StandbyStage.IN_SYNC:
             return
         self._progress_at = now
-        self._outbox.at_once(*self._outbox.on_copied(message.lsn))
+        self._outbox.emit_now(*self._outbox.on_replicated(message.lsn))
 
     @property
-    def lsn_everywhere(self) -> int:
+    def min_acknowledged_lsn(self) -> int:
         """The LSN of the last commit that every in-sync standby has acknowledged."""
         lsns = (standby.acknowledged for standby in self._standbys.values() if standby.stage is StandbyStage.IN_SYNC)
-        return min(lsns, default=EVERYTHING)
+        return min(lsns, default=LSN_MAX)
 
-    def await_copies(self, call: int) -> None:
+    def await_replication(self, call: int) -> None:
         """Reply to `call` once every in-sync standby has all commits streamed so far."""
         self._waiting_calls.append((call, self.last_lsn))
 
-    def answer_waiting_calls(self, *, is_closing: bool = False) -> None:
+    def reply_to_waiting_calls(self, *, is_closing: bool = False) -> None:
         """Reply to `await_replication` calls whose commits have reached the standbys, or to all if `is_closing`."""
         while self._waiting_calls:
             call, lsn = self._waiting_calls[0]
-            if not is_closing and lsn > self.lsn_everywhere:
+            if not is_closing and lsn > self.min_acknowledged_lsn:
                 break
             self._waiting_calls.popleft()
-            self._outbox.at_once(Reply(call, None))
+            self._outbox.emit_now(Reply(call, None))
 
     # -- Durability ----------------------------------------------------------------------------------------------------
 
-    def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
+    def _update_durability(self, now: float, wait_max_s: float = inf) -> None:
         """Update whether replies wait for replication. They do while a standby is in sync, and briefly afterward."""
-        self._outbox.refuses_local = self._context.settings.min_replicas > 0
+        self._outbox.requires_replica = self._context.settings.min_replicas > 0
         if self._outbox.is_shared:
             return
         if self.in_sync:
             self._stop_waiting_at = None
             if not self._is_replicated:
-                self._outbox.needs_copy = self._is_replicated = True
+                self._outbox.needs_replication = self._is_replicated = True
                 self._progress_at = now
                 self._announce("durability.replicated", "all tasks are replicated to a standby")
-        elif self._outbox.needs_copy:
+        elif self._outbox.needs_replication:
             waited_s = now - self._progress_at if self._outbox.lag else 0.0
-            grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
+            grace_s = max(0.0, self._context.settings.replication_wait_s - waited_s)
             self._stop_waiting_at = now + min(grace_s, wait_max_s)
 
     def tick(self, now: float) -> None:
         """Mark slow standbys as stalled, and fall back to local durability if the wait for a standby has expired."""
         if now >= self._stalls_at:
-            self._give_up_stalled(now)
+            self._mark_stalled(now)
         if self._stop_waiting_at is not None and now >= self._stop_waiting_at:
             self._stop_waiting_at = None
             self._is_replicated = False
-            text = "no standby is in sync: new tasks are stored only on this machine's disk"
-            self._log("warning", "durability is local", reason=text)
-            self._announce("durability.local", text)
-            self._outbox.at_once(*self._outbox.do_without_copies())
+            message = "no standby is in sync: new tasks are stored only on this machine's disk"
+            self._log("warning", "durability is local", reason=message)
+            self._announce("durability.local", message)
+            self._outbox.emit_now(*self._outbox.stop_awaiting_replication())
 
-    def _give_up_stalled(self, now: float) -> None:
+    def _mark_stalled(self, now: float) -> None:
         """Mark standbys that have been behind for too long as stalled."""
         for standby in self._standbys.values():
             if now >= self._stall_deadline(standby):
                 standby.stage = StandbyStage.STALLED
                 standby.since = now
                 self._log("warning", "standby is falling behind", node=standby.info.name)
-                self._outbox.at_once(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
-        self._check_copies(now)
+                self._outbox.emit_now(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
+        self._update_durability(now)
 
     @property
     def _stalls_at(self) -> float:
         """The earliest time at which a lagging in-sync standby will count as stalled."""
         return min(map(self._stall_deadline, self._standbys.values()), default=inf)
 
-    def _stall_deadline(self, standby: _Attached) -> float:
+    def _stall_deadline(self, standby: _AttachedStandby) -> float:
         """Return when this standby stalls unless it acknowledges a commit; inf if it is up to date or not in sync."""
         if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
             return inf
-        return standby.behind_since + 2 * self._context.settings.copy_wait_s
+        return standby.behind_since + 2 * self._context.settings.replication_wait_s
 
     def next_deadline(self, now: float) -> float | None:
         """Return when `tick` next needs to run or `hand_over_target` may change."""
@@ -359,7 +359,7 @@ class StandbyTracker:
 
     # -- Handover ------------------------------------------------------------------------------------------------------
 
-    def hand_over_to(self, now: float) -> int | None:
+    def hand_over_target(self, now: float) -> int | None:
         """Return a standby with a lower node ID than ours that has been in sync long enough to lead, or None."""
         for node_id in self.in_sync:
             if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
@@ -371,22 +371,24 @@ class StandbyTracker:
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
-        wait_s = self._context.common.flaps.wait_s(node_id, standby.since, self._context.settings.hand_over_after_s)
+        wait_s = self._context.common.flaps.leadership_delay_s(
+            node_id, standby.since, self._context.settings.hand_over_after_s
+        )
         return max(standby.since + wait_s, standby.may_lead_at)
 
     def postpone_hand_over(self, node_id: int, now: float) -> None:
         """Delay the next handover to this standby after a failed one."""
         if node_id in self._standbys:
-            self._standbys[node_id].may_lead_at = now + PUT_OFF_S
+            self._standbys[node_id].may_lead_at = now + HAND_OVER_RETRY_S
 
     def _announce(self, kind: str, detail: str) -> None:
-        self._outbox.at_once(AnnounceNode(kind, self._term.node_id, detail))
+        self._outbox.emit_now(AnnounceNode(kind, self._term.node_id, detail))
 
     def _log(self, level: str, event: str, **fields: object) -> None:
-        self._outbox.at_once(Log(level, event, fields))
+        self._outbox.emit_now(Log(level, event, fields))
 
 
-def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
+def _split_commit(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
     """Split a commit into messages that fit into frames. Most commits are one message."""
     rows = [*commit.inserted, *commit.updated]
     tasks = list(batches(rows, task_bytes, PAGE_BYTES, PART_ROWS))

@@ -16,10 +16,10 @@ _PARAMETERS = ("passfile", "sslcert", "sslkey", "sslrootcert", "sslcrl")  # each
 
 def read_client_files(url: str) -> None:
     """Read the files that a connection to this URL may need. Blocks if their disk hangs."""
-    named = [path for name, path in parse_qsl(url.partition("?")[2]) if name in _PARAMETERS]
-    named += [os.environ.get(f"PG{name.upper()}", "") for name in _PARAMETERS]
+    configured_paths = [path for name, path in parse_qsl(url.partition("?")[2]) if name in _PARAMETERS]
+    configured_paths += [os.environ.get(f"PG{name.upper()}", "") for name in _PARAMETERS]
     home = os.path.expanduser("~")
-    for path in (*named, f"{home}/.pgpass", *glob.glob(f"{glob.escape(home)}/.postgresql/*")):
+    for path in (*configured_paths, f"{home}/.pgpass", *glob.glob(f"{glob.escape(home)}/.postgresql/*")):
         if os.path.isfile(path):
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 file.read(1)

@@ -17,17 +17,17 @@ import asyncpg
 
 from taskd.errors import StoreError
 from taskd.store.base import StoreUnavailable
-from taskd.store.postgres.servers import CONNECT_S, SETTINGS, Servers, explained
+from taskd.store.postgres.servers import CONNECT_TIMEOUT_S, SETTINGS, DatabaseServers, translate_errors
 
 CHECK_S = 1.0
-ASK_AFTER_S = 10.0  # accumulated per check, so time spent suspended does not count
-_WORKING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY ($1) AND state NOT LIKE 'idle%'"
+PROBE_AFTER_S = 10.0  # accumulated per check, so time spent suspended does not count
+_ACTIVE_PIDS_SQL = "SELECT pid FROM pg_stat_activity WHERE pid = ANY ($1) AND state NOT LIKE 'idle%'"
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
-class _Use:
+class _ConnectionUse:
     """A connection that is currently in use."""
 
     server_pid: int
@@ -36,17 +36,17 @@ class _Use:
     waited_s: float = 0.0  # since the last sign of progress
 
 
-class ConnectionWatch:
+class ConnectionWatchdog:
     """Monitors a store's in-use connections for server hangs."""
 
-    def __init__(self, servers: Servers) -> None:
+    def __init__(self, servers: DatabaseServers) -> None:
         self._servers = servers
-        self._uses: set[_Use] = set()
+        self._uses: set[_ConnectionUse] = set()
 
     @contextlib.contextmanager
-    def using(self, connection: Any) -> Iterator[None]:
+    def watch(self, connection: Any) -> Iterator[None]:
         """Watch a connection during this block."""
-        use = _Use(connection.get_server_pid(), connection._transport)
+        use = _ConnectionUse(connection.get_server_pid(), connection._transport)
         self._uses.add(use)
         try:
             yield
@@ -61,13 +61,13 @@ class ConnectionWatch:
                 unsent_bytes = use.transport.get_write_buffer_size()
                 use.waited_s = use.waited_s + CHECK_S if unsent_bytes == use.unsent_bytes else 0.0
                 use.unsent_bytes = unsent_bytes
-            if overdue := [use for use in self._uses if use.waited_s >= ASK_AFTER_S]:
+            if overdue := [use for use in self._uses if use.waited_s >= PROBE_AFTER_S]:
                 await self._close_if_hung(overdue)
 
-    async def _close_if_hung(self, overdue: list[_Use]) -> None:
+    async def _close_if_hung(self, overdue: list[_ConnectionUse]) -> None:
         """Close all connections if the server is not running a statement for one that we are still waiting on."""
-        working = await self._active_pids({use.server_pid for use in overdue})
-        if any(use in self._uses and use.server_pid not in working for use in overdue):
+        active_pids = await self._active_pids({use.server_pid for use in overdue})
+        if any(use in self._uses and use.server_pid not in active_pids for use in overdue):
             _log.error("the database server is not responding: reconnecting")
             self._servers.close_connections()  # Idle connections lead to the same server.
         for use in overdue:
@@ -79,10 +79,13 @@ class ConnectionWatch:
         If it cannot be reached, none of them counts as active.
         """
         try:
-            async with explained():
+            async with translate_errors():
                 connection = await self._servers.connect(server_settings=SETTINGS, target_session_attrs="primary")
                 try:
-                    return {row["pid"] for row in await connection.fetch(_WORKING, server_pids, timeout=CONNECT_S)}
+                    return {
+                        row["pid"]
+                        for row in await connection.fetch(_ACTIVE_PIDS_SQL, server_pids, timeout=CONNECT_TIMEOUT_S)
+                    }
                 finally:
                     connection.terminate()
         except (StoreUnavailable, StoreError) as error:

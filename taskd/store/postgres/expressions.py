@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.tasks.arrays import ARRAY_KINDS, ENTRY_KINDS, KIND_OFFSET
+from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_TASK_KINDS, KIND_OFFSET
 from taskd.core.tasks.id_times import KEYED_MARKER, KEYED_MARKER_OFFSET, POSITION_UNITS_PER_S, TIME_PART_BYTES
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 
@@ -28,14 +28,14 @@ def _spec_contains(field: str) -> str:
 
 
 IS_ARRAY = _has_kind(ARRAY_KINDS)
-IS_ENTRY = _has_kind(ENTRY_KINDS)
+IS_ARRAY_TASK = _has_kind(ARRAY_TASK_KINDS)
 IS_UNFINISHED = f"state < {TaskState.SUCCEEDED:d}"
 # An array is never superseded, because its retry may cover only some of its tasks.
 IS_NOT_SUPERSEDED = f"(retried_as = '' OR {IS_ARRAY})"
 IS_UNSUCCESSFUL = f"state IN ({', '.join(f'{state:d}' for state in sorted(FAILED_STATES))}) AND {IS_NOT_SUPERSEDED}"
 HAS_LABELS = _spec_contains("labels")
-IS_DEPENDENT = f"{_spec_contains('after')} AND NOT {IS_ENTRY}"
+IS_DEPENDENT = f"{_spec_contains('after')} AND NOT {IS_ARRAY_TASK}"
 
 # The equivalents of `is_keyed` and `list_position`. Unlike `get_byte`, `substr` counts from 1.
-IS_KEYED = f"substr(id, {KEYED_MARKER_OFFSET + 1}, {len(KEYED_MARKER)}) = {bytea(KEYED_MARKER)} AND NOT {IS_ENTRY}"
+IS_KEYED = f"substr(id, {KEYED_MARKER_OFFSET + 1}, {len(KEYED_MARKER)}) = {bytea(KEYED_MARKER)} AND NOT {IS_ARRAY_TASK}"
 POSITION = f"(int8send(trunc(submitted_s * {POSITION_UNITS_PER_S})::int8) || substr(id, {TIME_PART_BYTES + 1}))"

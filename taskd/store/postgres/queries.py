@@ -11,20 +11,20 @@ import msgspec
 from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
-from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_PREFIX_BYTES, ENTRY_KINDS, KIND_OFFSET
+from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_PREFIX_BYTES, ARRAY_TASK_KINDS, KIND_OFFSET
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, metadata_values
 from taskd.store.postgres.expressions import (
     IS_ARRAY,
+    IS_ARRAY_TASK,
     IS_DEPENDENT,
-    IS_ENTRY,
     IS_KEYED,
     IS_NOT_SUPERSEDED,
     POSITION,
     bytea,
 )
-from taskd.store.searches import COLUMNS, NOTABLE_COLUMNS, condition_pattern
+from taskd.store.searches import COLUMNS, RETAINED_COLUMNS, condition_pattern
 
 SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the ID range, and $3 is a row count.
 
@@ -99,9 +99,9 @@ def _arrays(table: str, columns: Mapping[str, str]) -> str:
     return ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
 
 
-def _upsert(table: str, columns: Mapping[str, str], *, key: Sequence[str], changing: Sequence[str]) -> str:
+def _upsert(table: str, columns: Mapping[str, str], *, key: Sequence[str], updated_columns: Sequence[str]) -> str:
     """Return the part of COMMIT that upserts into one table. Existing rows change only in `updated_columns`."""
-    changes = ", ".join(f"{column} = excluded.{column}" for column in changing)
+    changes = ", ".join(f"{column} = excluded.{column}" for column in updated_columns)
     return f"""INSERT INTO taskd.{table} ({", ".join(columns)})
         SELECT new.* FROM fence CROSS JOIN unnest({_arrays(table, columns)}) AS new
         ON CONFLICT ({", ".join(key)}) DO UPDATE SET {changes}"""
@@ -111,13 +111,13 @@ _WRITE_TASKS = _upsert(
     "tasks",
     TASK_COLUMNS,
     key=["id"],
-    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as", "notability"],
+    updated_columns=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as", "notability"],
 )
 _WRITE_METADATA = _upsert(
     "metadata",
     METADATA_COLUMNS,
     key=list(METADATA_KEY),
-    changing=[column for column in METADATA_COLUMNS if column not in METADATA_KEY],
+    updated_columns=[column for column in METADATA_COLUMNS if column not in METADATA_KEY],
 )
 _REMOVE_METADATA = f"""DELETE FROM taskd.metadata WHERE (kind, owner, name) IN (
     SELECT old.* FROM fence CROSS JOIN unnest({_arrays("removed", METADATA_KEY)}) AS old)"""
@@ -178,7 +178,7 @@ ROWS = f"SELECT {COLUMNS} FROM taskd.tasks WHERE id = ANY ($1)"
 JOBS = "SELECT id FROM taskd.tasks WHERE job_number > 0 AND job_number = $1 ORDER BY id DESC LIMIT $2"
 BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM taskd.tasks WHERE is_open AND id > $1 ORDER BY id LIMIT $2"""
-ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1] AS last_id
+ARRAY_TASK_COUNTS = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1] AS last_id
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
 # An array task can be purged once its array is old too. An array can be purged once it has no tasks left. $5 to $8 are
 # the columns of the version vector `old_commits`.
@@ -188,26 +188,26 @@ _IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND {0}.notability = 0 A
 # The IDs of an array and of its tasks share a prefix, except for the kind byte (core/tasks/arrays.py).
 _PREFIX = f"substr(task.id, 1, {ARRAY_PREFIX_BYTES})"
 _KIND = f"get_byte(task.id, {KIND_OFFSET})"
-_KIND_DISTANCE = ENTRY_KINDS.start - ARRAY_KINDS.start
+_KIND_DISTANCE = ARRAY_TASK_KINDS.start - ARRAY_KINDS.start
 _PREFIX_OF_ARRAY = f"set_byte({_PREFIX}, {KIND_OFFSET}, {_KIND} - {_KIND_DISTANCE})"
-_PREFIX_OF_ENTRIES = f"set_byte({_PREFIX}, {KIND_OFFSET}, {_KIND} + {_KIND_DISTANCE})"
+_PREFIX_OF_ARRAY_TASKS = f"set_byte({_PREFIX}, {KIND_OFFSET}, {_KIND} + {_KIND_DISTANCE})"
 _AFTER_ANY_SUFFIX = bytea(b"\xff" * 4)
-OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
-    WHEN {IS_ENTRY} THEN NOT EXISTS (
+PURGEABLE = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
+    WHEN {IS_ARRAY_TASK} THEN NOT EXISTS (
         SELECT FROM taskd.tasks AS array_ WHERE NOT ({_IS_OLD.format("array_")})
         AND array_.id >= {_PREFIX_OF_ARRAY} AND array_.id <= {_PREFIX_OF_ARRAY} || {_AFTER_ANY_SUFFIX})
     WHEN {IS_ARRAY} THEN NOT EXISTS (
         SELECT FROM taskd.tasks AS entry
-        WHERE entry.id >= {_PREFIX_OF_ENTRIES} AND entry.id <= {_PREFIX_OF_ENTRIES} || {_AFTER_ANY_SUFFIX})
+        WHERE entry.id >= {_PREFIX_OF_ARRAY_TASKS} AND entry.id <= {_PREFIX_OF_ARRAY_TASKS} || {_AFTER_ANY_SUFFIX})
     ELSE true END ORDER BY id LIMIT $4"""
 # The last ID of one PURGEABLE step, which reads $3 tasks. The history may have millions.
-END_OF_OLD = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
-NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM taskd.tasks WHERE notability > 0 AND notability = $1 AND id < $2
+PURGEABLE_STEP_END = "SELECT id FROM taskd.tasks WHERE id > $1 AND id <= $2 ORDER BY id OFFSET $3 LIMIT 1"
+RETAINED = f"""SELECT {RETAINED_COLUMNS} FROM taskd.tasks WHERE notability > 0 AND notability = $1 AND id < $2
     ORDER BY id DESC LIMIT $3"""
 
 # This statement scans every ID. Comparing whole bytes first makes it three times as fast.
-ENDING = f"""SELECT id FROM taskd.tasks
-    WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ENTRY}
+IDS_WITH_SUFFIX = f"""SELECT id FROM taskd.tasks
+    WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ARRAY_TASK}
     ORDER BY id DESC LIMIT $5"""
 
 # One slice for store/usage.py: up to $2 tasks after ID $1, and about $3 bytes. $4 is `since_utc`; $5 is the owner.
@@ -224,7 +224,7 @@ USAGE = """WITH slice AS (
     FROM placed WHERE coalesce(bytes_before, 0) < $3 ORDER BY id"""
 
 
-def matching(query: Query, key: str) -> tuple[str, list[object]]:
+def build_condition(query: Query, key: str) -> tuple[str, list[object]]:
     """Translate a query into an SQL condition and the values of its parameters, which are numbered from $4.
 
     The caller supplies the first three: the range of the sort key `key` as $1 and $2, and a number of rows as $3.
@@ -236,22 +236,23 @@ def matching(query: Query, key: str) -> tuple[str, list[object]]:
         conditions.append(condition.replace("?", f"${SEARCH_PARAMETERS + len(values)}"))
 
     conditions = [f"{key} >= $1 AND {key} < $2"]
-    if not (query.array or query.with_entries):
-        conditions.append(IS_ARRAY if query.only_arrays else f"NOT {IS_ENTRY}")
+    if not (query.array or query.with_array_tasks):
+        conditions.append(IS_ARRAY if query.only_arrays else f"NOT {IS_ARRAY_TASK}")
     if key == POSITION:
         conditions.append(IS_KEYED)
     elif query.by_position:
         conditions.append(f"NOT ({IS_KEYED})")
-    if query.ended_after_utc:
-        add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_utc)
-    for column, wanted in (
+    if query.finished_after_utc:
+        add("(finished_s = 0 OR finished_s >= ?)", query.finished_after_utc)
+    for column, allowed_values in (
         ("queue", query.queues),
         ("type", query.types),
         ("owner", query.owners),
         ("name", query.names),
     ):
-        if wanted:
-            add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # Task fields never contain NUL.
+        if allowed_values:
+            # Task fields never contain NUL.
+            add(f"{column} = ANY (?)", [text for text in allowed_values if "\0" not in text])
     for label in query.labels:
         # Search the spec for the label's key followed by its value. The caller must check that these bytes really are a
         # label.
@@ -271,7 +272,7 @@ def matching(query: Query, key: str) -> tuple[str, list[object]]:
     return " AND ".join(conditions), values
 
 
-def end_of_step(condition: str, key: str) -> str:
+def step_end_sql(condition: str, key: str) -> str:
     """Return SQL that finds the sort key at which a step of a search ends, after examining $3 rows.
 
     If `condition` contains the predicate of a partial index, only the rows in that index are counted.

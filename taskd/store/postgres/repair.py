@@ -12,7 +12,7 @@ from msgspec import Struct
 from taskd.protocol.messages import CommitId, Term
 
 
-class Repair(Struct, frozen=True, kw_only=True):
+class RepairPlan(Struct, frozen=True, kw_only=True):
     """Repair steps, applied in field order in one transaction. The defaults mean that nothing is missing."""
 
     skip_to_lsn: int = 0  # If nonzero, claim our term and mark its commits up to this LSN as written.
@@ -24,8 +24,8 @@ class Repair(Struct, frozen=True, kw_only=True):
 
 
 def plan_repair(
-    stored: CommitId, kept: Sequence[CommitId], *, written: CommitId | None, follows: CommitId | None
-) -> Repair:
+    stored: CommitId, recent_commits: Sequence[CommitId], *, last_durable: CommitId | None, predecessor: CommitId | None
+) -> RepairPlan:
     """Plan a repair by comparing the database with the commits that the leader still has in memory.
 
     Args:
@@ -34,20 +34,24 @@ def plan_repair(
         last_durable: The leader's last commit that was confirmed durable.
         predecessor: The last commit in the database when the leader claimed its term.
     """
-    if not kept:
-        return Repair()
-    ours = kept[-1].term
-    if stored.term.rank() > ours.rank():
-        return Repair(deposed_by=stored.term)
-    missing = tuple(commit_id for commit_id in kept if stored.term != ours or commit_id.lsn > stored.lsn)
+    if not recent_commits:
+        return RepairPlan()
+    our_term = recent_commits[-1].term
+    if stored.term.rank() > our_term.rank():
+        return RepairPlan(deposed_by=stored.term)
+    missing = tuple(commit_id for commit_id in recent_commits if stored.term != our_term or commit_id.lsn > stored.lsn)
     if not missing:
-        return Repair()
+        return RepairPlan()
     first = missing[0]
-    if not (_has_lost_own_commits(stored, first) or _has_lost_earlier_commits(stored, ours, written, follows)):
-        return Repair(resend=missing)
-    if missing[-1] != written:
+    if not (
+        _has_lost_own_commits(stored, first) or _has_lost_earlier_commits(stored, our_term, last_durable, predecessor)
+    ):
+        return RepairPlan(resend=missing)
+    if missing[-1] != last_durable:
         missing = missing[:-1]  # This commit was never acknowledged, and its caller is told that it was not written.
-    return Repair(skip_to_lsn=first.lsn - 1, resend=missing, vacant_term=Term(ours.epoch + 1, ours.node_id, 0))
+    return RepairPlan(
+        skip_to_lsn=first.lsn - 1, resend=missing, vacant_term=Term(our_term.epoch + 1, our_term.node_id, 0)
+    )
 
 
 def _has_lost_own_commits(stored: CommitId, first_missing: CommitId) -> bool:
@@ -56,6 +60,8 @@ def _has_lost_own_commits(stored: CommitId, first_missing: CommitId) -> bool:
     return first_missing.lsn != next_lsn
 
 
-def _has_lost_earlier_commits(stored: CommitId, ours: Term, written: CommitId | None, follows: CommitId | None) -> bool:
+def _has_lost_earlier_commits(
+    stored: CommitId, our_term: Term, last_durable: CommitId | None, predecessor: CommitId | None
+) -> bool:
     """Whether the database has lost both our claim and earlier leaders' commits that our term builds on."""
-    return stored.term != ours and written is not None and stored != follows
+    return stored.term != our_term and last_durable is not None and stored != predecessor

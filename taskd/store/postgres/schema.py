@@ -38,17 +38,17 @@ async def prepare_tables(connection: Any) -> None:
     async with connection.transaction():
         await connection.execute("SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK_ID)
         version = await _version(connection)
-        steps = MIGRATIONS.after(version, "the shared database")
+        steps = MIGRATIONS.steps_after(version, "the shared database")
         if not steps:
             return
         if version:
-            fields = {"from": version, "to": MIGRATIONS.newest}
+            fields = {"from": version, "to": MIGRATIONS.latest_version}
             _log.info("the database is being upgraded; a large one takes a while", extra={"fields": fields})
         elif await connection.fetchval(_HAS_TABLE, "taskd_moved_back", "tasks"):
             raise MovedBack()
         for step in steps:
             await connection.execute(step)
-        await connection.execute("UPDATE taskd.version SET number = $1", MIGRATIONS.newest)
+        await connection.execute("UPDATE taskd.version SET number = $1", MIGRATIONS.latest_version)
 
 
 async def _version(connection: Any) -> int:

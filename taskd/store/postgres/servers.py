@@ -13,13 +13,13 @@ from weakref import WeakSet
 
 import asyncpg
 
-from taskd.errors import DiskHangs, NoRoom, StoreError
+from taskd.errors import DatabaseFull, DiskUnresponsive, StoreError
 from taskd.store.base import StoreUnavailable
 from taskd.store.postgres.client_files import read_client_files
 from taskd.util.formats.urls import STORE_URL_EXAMPLE, check_database_url
-from taskd.util.system.named_path import NamedPath
+from taskd.util.system.path_executor import PathExecutor
 
-CONNECT_S = 5.0  # per server
+CONNECT_TIMEOUT_S = 5.0  # per server
 
 # JIT would recompile each statement, and the planner would scan whole tables that were never analyzed. The other
 # settings override any defaults that an administrator may have set for all roles.
@@ -61,14 +61,14 @@ _ADVICE = {
 }
 
 
-class Servers:
+class DatabaseServers:
     """The servers listed in a database URL, one of which is the primary. Raises ConfigError for an invalid URL."""
 
     def __init__(self, url: str) -> None:
         check_database_url(url, STORE_URL_EXAMPLE)
-        self._urls = _each_server(url)  # The last known primary comes first.
+        self._urls = _split_url_by_server(url)  # The last known primary comes first.
         self._has_connected = False
-        self._client_files = NamedPath("its password and certificates", "no connection is made")
+        self._client_files = PathExecutor("its password and certificates", "no connection is made")
         self._connections: WeakSet[Any] = WeakSet()
 
     async def connect(self, *_: object, **options: Any) -> Any:
@@ -79,12 +79,12 @@ class Servers:
         """
         try:
             await self._client_files.run(partial(read_client_files, self._urls[0]))
-        except (DiskHangs, OSError) as error:
+        except (DiskUnresponsive, OSError) as error:
             raise _unavailable_error(error) from error
         errors: list[Exception] = []
         for url in tuple(self._urls):
             try:
-                connection = await asyncpg.connect(url, timeout=CONNECT_S, **options)
+                connection = await asyncpg.connect(url, timeout=CONNECT_TIMEOUT_S, **options)
             except (*_TEMPORARY_ERRORS, ValueError, asyncpg.PostgresError) as error:
                 errors.append(error)
             else:
@@ -93,9 +93,9 @@ class Servers:
                 self._connections.add(connection)
                 return connection
         # Errors are permanent only before the first connection. Later, an administrator is probably changing something.
-        for lasting in errors:
-            if isinstance(lasting, tuple(_ADVICE)) and not self._has_connected:
-                raise _permanent_error(lasting) from lasting
+        for connect_error in errors:
+            if isinstance(connect_error, tuple(_ADVICE)) and not self._has_connected:
+                raise _permanent_error(connect_error) from connect_error
         raise _unavailable_error(errors[0]) from errors[0]
 
     def close_connections(self) -> None:
@@ -104,7 +104,7 @@ class Servers:
             connection.terminate()
 
 
-def keep_alive(connection: Any) -> None:
+def enable_keepalive(connection: Any) -> None:
     """Enable TCP keepalives to detect a server that vanished without closing its connections."""
     sock = connection._transport.get_extra_info("socket")
     if sock.family != socket.AF_UNIX:
@@ -118,7 +118,7 @@ def keep_alive(connection: Any) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-def _each_server(url: str) -> list[str]:
+def _split_url_by_server(url: str) -> list[str]:
     """Return one URL per server listed in `url`, either in the authority or in the `host` parameter."""
     parts = re.fullmatch(r"(?P<scheme_and_user>\w+://(?:[^/?]*@)?)(?P<hosts>[^/?]*)(?P<rest>.*)", url)
     if parts and parts["hosts"]:
@@ -136,12 +136,12 @@ def _each_server(url: str) -> list[str]:
 
 
 @asynccontextmanager
-async def explained() -> AsyncIterator[None]:
-    """Translate database errors into StoreUnavailable, NoRoom or StoreError."""
+async def translate_errors() -> AsyncIterator[None]:
+    """Translate database errors into StoreUnavailable, DatabaseFull or StoreError."""
     try:
         yield
     except asyncpg.DiskFullError as error:
-        raise NoRoom(f"the database's disk is full: {error}") from error
+        raise DatabaseFull(f"the database's disk is full: {error}") from error
     except _TEMPORARY_ERRORS as error:
         raise _unavailable_error(error) from error
     except asyncpg.PostgresError as error:

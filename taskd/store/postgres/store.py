@@ -22,50 +22,52 @@ from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_entry, number_of
+from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_index_of, array_task_id, is_array_task
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
-from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of, list_position
+from taskd.core.tasks.history import RetainedRow
+from taskd.core.tasks.id_times import list_position, max_id_at
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
-from taskd.store.cluster_name import StateOfOtherCluster
+from taskd.store.cluster_name import ClusterMismatchError
 from taskd.store.postgres import queries
-from taskd.store.postgres.connection_watch import ConnectionWatch
+from taskd.store.postgres.connection_watch import ConnectionWatchdog
 from taskd.store.postgres.expressions import POSITION
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
-from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
+from taskd.store.postgres.servers import SETTINGS, DatabaseServers, enable_keepalive, translate_errors
 from taskd.store.searches import (
     COLUMNS,
+    ID_UPPER_BOUND,
     KEYED_SLICE_DIVISOR,
-    TOP,
+    find_newest,
     has_labels,
+    id_range_of,
     merge_slices,
-    newest_of,
-    page_of,
-    range_of,
-    skip_array_entries,
+    read_full_page,
+    skip_array_tasks,
 )
-from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
+from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, sum_usage
 
 VERSION_MIN = 15
-READ_S = 30.0  # A read by key takes a millisecond, and searches run in steps.
+READ_TIMEOUT_S = 30.0  # A read by key takes a millisecond, and searches run in steps.
 READERS = 8
 # How long the leader keeps its commits in memory, because a promoted replica may be missing recent commits.
-KEPT_S = 60.0
-KEPT_BYTES = 64 << 20
-PAGE = 5000  # tasks or IDs per page
-UNFINISHED = -1  # sentinel LSN: tasks are being moved here, so no scheduler can lead
-MOVING = "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
-SCANNED = 20_000  # tasks examined per search step
+REPAIR_BUFFER_S = 60.0
+REPAIR_BUFFER_BYTES = 64 << 20
+PAGE_SIZE = 5000  # tasks or IDs per page
+MOVE_IN_PROGRESS_LSN = -1  # sentinel LSN: tasks are being moved here, so no scheduler can lead
+UNFINISHED_MOVE_MESSAGE = (
+    "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
+)
+SCAN_STEP_TASKS = 20_000  # tasks examined per search step
 USAGE_TASKS = 400  # Tasks in one slice of `usage`. They are decoded on the event loop, in about 2 ms.
 
 _log = logging.getLogger(__name__)
 
 
-class _KeptCommit(Struct, frozen=True):
+class _BufferedCommit(Struct, frozen=True):
     """A recent commit, kept in memory in case the database loses it."""
 
     commit: Commit
@@ -87,13 +89,13 @@ class PostgresStore:
 
     def __init__(self, url: str, store_id: bytes) -> None:
         self.store_id = store_id  # identifies this node's store, not the database, which all schedulers share
-        self._servers = Servers(url)
-        self._connection_watch = ConnectionWatch(self._servers)
+        self._servers = DatabaseServers(url)
+        self._connection_watch = ConnectionWatchdog(self._servers)
         self._writer = self._pool(1, None, self._init_writer)  # No timeout: a commit may wait for a replica.
-        self._readers = self._pool(READERS, READ_S, self._init_reader)
+        self._readers = self._pool(READERS, READ_TIMEOUT_S, self._init_reader)
         self._lock = asyncio.Lock()  # serializes commits
-        self._kept_commits: deque[_KeptCommit] = deque()
-        self._kept_bytes = 0
+        self._buffered_commits: deque[_BufferedCommit] = deque()
+        self._buffered_bytes = 0
         self._last_durable: CommitId | None = None  # our last commit that is durable
         self._predecessor_commit: CommitId | None = None  # the last commit of the leader before us
         self._last_seen_lsn = 0
@@ -102,7 +104,7 @@ class PostgresStore:
         """Create a pool that connects to the primary on demand, and runs `init` on each new connection."""
 
         async def watched_init(connection: Any) -> None:
-            with self._connection_watch.using(connection):
+            with self._connection_watch.watch(connection):
                 await init(connection)
 
         return asyncpg.create_pool(
@@ -119,20 +121,20 @@ class PostgresStore:
 
     async def _init_writer(self, connection: Any) -> None:
         """Set up a new write connection, and resend our recent commits if a failover of the database has lost them."""
-        keep_alive(connection)
-        if self._kept_commits:
+        enable_keepalive(connection)
+        if self._buffered_commits:
             async with self._lock:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
         """Set up a new read connection. If the server is missing our last commit, repair it before any read."""
-        keep_alive(connection)
-        written = self._last_durable
-        if written is None:
+        enable_keepalive(connection)
+        last_durable = self._last_durable
+        if last_durable is None:
             return
-        stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
+        last_stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
         # Check first, because the writer may be waiting for a replica for hours.
-        if stored.term != written.term or stored.lsn < written.lsn:
+        if last_stored.term != last_durable.term or last_stored.lsn < last_durable.lsn:
             with suppress(Deposed):  # The next commit raises Deposed again.
                 async with self._acquire(self._writer) as writer, self._lock:
                     await self._repair(writer)
@@ -142,7 +144,7 @@ class PostgresStore:
         """Acquire a pooled connection. It is watched for hangs until released, because releasing can also block."""
         with ExitStack() as watched:
             async with (await pool).acquire() as connection:
-                watched.enter_context(self._connection_watch.using(connection))
+                watched.enter_context(self._connection_watch.watch(connection))
                 yield connection
 
     async def watch_for_hangs(self) -> None:
@@ -150,7 +152,7 @@ class PostgresStore:
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Any]:
-        async with explained(), asyncio.timeout(READ_S), self._acquire(self._readers) as connection:
+        async with translate_errors(), asyncio.timeout(READ_TIMEOUT_S), self._acquire(self._readers) as connection:
             yield connection
 
     async def _fetch(self, sql: str, *values: object) -> list[Any]:
@@ -165,7 +167,7 @@ class PostgresStore:
         `is_moving` means that the caller is `taskd store move`, so an unfinished move is not an error. Raises
         StoreUnavailable, StoreError.
         """
-        async with explained(), self._acquire(self._writer) as connection:
+        async with translate_errors(), self._acquire(self._writer) as connection:
             version = connection.get_server_version().major
             if version < VERSION_MIN:
                 raise StoreError(f"PostgreSQL {version} is too old: taskd needs {VERSION_MIN} or newer")
@@ -179,8 +181,8 @@ class PostgresStore:
                     "sudo -u postgres createdb --owner taskd --encoding UTF8 --template template0 taskd"
                 )
             await prepare_tables(connection)
-            if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.leadership") == UNFINISHED:
-                raise StoreError(MOVING)
+            if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.leadership") == MOVE_IN_PROGRESS_LSN:
+                raise StoreError(UNFINISHED_MOVE_MESSAGE)
         return int(version)
 
     async def cluster(self) -> str | None:
@@ -189,15 +191,15 @@ class PostgresStore:
         name: str | None = row["name"]
         return name
 
-    async def claim_for(self, cluster: str) -> None:
-        """Claim the database for this cluster. Raises StateOfOtherCluster, StoreUnavailable, StoreError."""
+    async def claim_for_cluster(self, cluster: str) -> None:
+        """Claim the database for this cluster. Raises ClusterMismatchError, StoreUnavailable, StoreError."""
         owner = await self.cluster()  # Read first, because a write may have to wait for a replica.
         if owner is None:
             async with self.writing() as connection:
                 claim = "UPDATE taskd.cluster SET name = coalesce(name, $1) RETURNING name"
                 owner = await connection.fetchval(claim, cluster)
         if owner != cluster:
-            raise StateOfOtherCluster(
+            raise ClusterMismatchError(
                 f"the shared database belongs to the cluster {owner!r}, not to {cluster!r}",
                 field="node.cluster",
                 advice=f"set a separate database for {cluster!r} in [store] url, or specify the name {owner!r} "
@@ -209,7 +211,7 @@ class PostgresStore:
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[Any]:
         """Yield a write connection in a transaction, for tools that run while all schedulers are stopped."""
-        async with explained(), self._acquire(self._writer) as connection, connection.transaction():
+        async with translate_errors(), self._acquire(self._writer) as connection, connection.transaction():
             yield connection
 
     async def load(self) -> Loaded:
@@ -236,33 +238,33 @@ class PostgresStore:
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
         """Write a commit. If it does not directly follow the database's last commit, repair that or raise Deposed."""
-        async with explained(), self._acquire(self._writer) as connection, self._lock:
-            # A commit that is being retried is already in `_kept_commits`.
-            if not self._kept_commits or self._kept_commits[-1].commit is not commit:
-                self._keep_for_repair(commit, commit_id)
+        async with translate_errors(), self._acquire(self._writer) as connection, self._lock:
+            # A commit that is being retried is already in `_buffered_commits`.
+            if not self._buffered_commits or self._buffered_commits[-1].commit is not commit:
+                self._buffer_for_repair(commit, commit_id)
             if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
                 # If the connection broke during replication, the commit may be on one server only.
                 await connection.execute(queries.WAIT_FOR_REPLICAS)
             self._last_durable = commit_id
 
-    def _keep_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
+    def _buffer_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
         """Buffer a commit in case the database loses it, and evict commits beyond the age and size limits."""
         if commit_id.lsn == 1:  # A new term begins.
-            self._forget_own_commits()
+            self._clear_repair_buffer()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
-        self._kept_commits.append(_KeptCommit(commit, commit_id, now, size_bytes))
-        self._kept_bytes += size_bytes
-        while len(self._kept_commits) > 1:  # The newest commit always stays.
-            oldest = self._kept_commits[0]
-            if oldest.at >= now - KEPT_S and self._kept_bytes <= KEPT_BYTES:
+        self._buffered_commits.append(_BufferedCommit(commit, commit_id, now, size_bytes))
+        self._buffered_bytes += size_bytes
+        while len(self._buffered_commits) > 1:  # The newest commit always stays.
+            oldest = self._buffered_commits[0]
+            if oldest.at >= now - REPAIR_BUFFER_S and self._buffered_bytes <= REPAIR_BUFFER_BYTES:
                 break
-            self._kept_bytes -= self._kept_commits.popleft().size_bytes
+            self._buffered_bytes -= self._buffered_commits.popleft().size_bytes
 
-    def _forget_own_commits(self) -> None:
-        self._kept_commits.clear()
-        self._kept_bytes = 0
+    def _clear_repair_buffer(self) -> None:
+        self._buffered_commits.clear()
+        self._buffered_bytes = 0
         self._last_durable = None
 
     async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
@@ -276,7 +278,7 @@ class PostgresStore:
         """Write the first commit of a term. Returns False if this term or a later one was already claimed."""
         async with connection.transaction():
             stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
-            if stored.term.rank() >= term.rank() or stored.lsn == UNFINISHED:
+            if stored.term.rank() >= term.rank() or stored.lsn == MOVE_IN_PROGRESS_LSN:
                 return False
             # A claim that is repeated in a repair must not change `_predecessor_commit`.
             if self._last_durable is None:
@@ -293,21 +295,23 @@ class PostgresStore:
             Deposed: Another scheduler leads, or the database lost more than we can rewrite.
             StoreUnavailable: Another scheduler claimed a term during the repair.
         """
-        if not self._kept_commits:  # Another connection has already found that we do not lead.
+        if not self._buffered_commits:  # Another connection has already found that we do not lead.
             return
         stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
-        commits = {kept.commit_id: kept.commit for kept in self._kept_commits}
-        repair = plan_repair(stored, list(commits), written=self._last_durable, follows=self._predecessor_commit)
+        commits = {buffered.commit_id: buffered.commit for buffered in self._buffered_commits}
+        repair = plan_repair(
+            stored, list(commits), last_durable=self._last_durable, predecessor=self._predecessor_commit
+        )
         if repair.deposed_by is not None:
-            self._forget_own_commits()
+            self._clear_repair_buffer()
             raise Deposed(repair.deposed_by)
         if not repair.resend and repair.vacant_term is None:
             return
-        ours = self._kept_commits[-1].commit_id.term
+        our_term = self._buffered_commits[-1].commit_id.term
         async with connection.transaction():
             if repair.skip_to_lsn:
-                await self._claim(connection, ours)
-                await connection.execute(queries.SKIP, *commit_id_values(CommitId(ours, repair.skip_to_lsn)))
+                await self._claim(connection, our_term)
+                await connection.execute(queries.SKIP, *commit_id_values(CommitId(our_term, repair.skip_to_lsn)))
             for commit_id in repair.resend:
                 if not await self._write(connection, commits[commit_id], commit_id):
                     # The next attempt finds out which scheduler leads.
@@ -316,16 +320,16 @@ class PostgresStore:
                 await self._claim(connection, repair.vacant_term)
         if repair.vacant_term is not None:
             _log.error("the database has lost commits: recent tasks may be gone or run again")
-            self._forget_own_commits()
+            self._clear_repair_buffer()
             raise Deposed(repair.vacant_term)
 
-    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, our_term: Term | None) -> LeaderHeartbeat:
         """Read the leader's heartbeat. If we lead and have not committed since the last call, also write one."""
         async with self._reading() as connection:
             row = await connection.fetchrow(queries.READ_HEARTBEAT)
             last = read_commit_id(row)
             has_committed = last.lsn != self._last_seen_lsn  # A commit also shows that the leader is alive.
-            if last.term == ours and last.term.epoch and not has_committed:
+            if last.term == our_term and last.term.epoch and not has_committed:
                 await connection.execute(queries.WRITE_HEARTBEAT, *astuple(last.term))
             self._last_seen_lsn = last.lsn
             return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_copied"])
@@ -337,14 +341,16 @@ class PostgresStore:
 
         Most tasks enter the backlog as summaries. `sift` yields those whose full rows must be read.
         """
-        found = await self._fetch(queries.BACKLOG, after, PAGE)
+        found = await self._fetch(queries.BACKLOG, after, PAGE_SIZE)
         backlog_loader = BacklogLoader()
-        full_row_ids = [columns[0] for columns in backlog_loader.sift(found)]
+        full_row_ids = [columns[0] for columns in backlog_loader.add_tasks(found)]
         return backlog_loader.backlog(await self.rows(full_row_ids)), backlog_loader.last_id if len(
             found
-        ) == PAGE else None
+        ) == PAGE_SIZE else None
 
-    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+    async def missing_rows(
+        self, version_vector: Sequence[CommitId], after: bytes
+    ) -> tuple[list[TaskRow], bytes | None]:
         """Return no rows, because all schedulers share this database."""
         return [], None
 
@@ -360,16 +366,16 @@ class PostgresStore:
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
         sql = "SELECT id FROM taskd.tasks WHERE id > $1 ORDER BY id LIMIT $2"
-        found = [row["id"] for row in await self._fetch(sql, after, PAGE)]
-        return found, found[-1] if len(found) == PAGE else None
+        found = [row["id"] for row in await self._fetch(sql, after, PAGE_SIZE)]
+        return found, found[-1] if len(found) == PAGE_SIZE else None
 
-    async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
+    async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
         """Count an array's materialized tasks by state. Also return the highest index, or None if there are none."""
-        found = await self._fetch(queries.ENTRIES, *range_of(array))
+        found = await self._fetch(queries.ARRAY_TASK_COUNTS, *id_range_of(array))
         counts = {row["state"]: row["count"] for row in found}
-        return counts, max((number_of(row["last_id"]) for row in found), default=None)
+        return counts, max((array_index_of(row["last_id"]) for row in found), default=None)
 
-    async def ended_before(
+    async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         """Return a page of purgeable task IDs, and the next cursor or None.
@@ -380,24 +386,30 @@ class PostgresStore:
         if not old_commits:
             return [], None
         columns = zip(*map(queries.commit_id_values, old_commits), strict=True)
-        until = last_id_of(time_utc)
-        ends = await self._fetch(queries.END_OF_OLD, after, until, SCANNED)
+        until = max_id_at(time_utc)
+        ends = await self._fetch(queries.PURGEABLE_STEP_END, after, until, SCAN_STEP_TASKS)
         end = ends[0]["id"] if ends else None
-        found = [row["id"] for row in await self._fetch(queries.OLD, after, end or until, time_utc, PAGE, *columns)]
-        if len(found) == PAGE:
+        found = [
+            row["id"]
+            for row in await self._fetch(queries.PURGEABLE, after, end or until, time_utc, PAGE_SIZE, *columns)
+        ]
+        if len(found) == PAGE_SIZE:
             return found, found[-1]
-        if end is not None and is_entry(end) and found[-1:] != [end]:
-            end = entry_id(end, NUMBER_MAX)  # Skip this array: its purge must start at its first task.
+        if end is not None and is_array_task(end) and found[-1:] != [end]:
+            end = array_task_id(end, ARRAY_INDEX_MAX)  # Skip this array: its purge must start at its first task.
         return found, end
 
-    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+    async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
         """Return a page of the tasks with this retention mark, newest first, and the next cursor or None."""
-        rows = [NotableRow(*values) for values in await self._fetch(queries.NOTABLE, notability, before or TOP, PAGE)]
-        return rows, rows[-1].id if len(rows) == PAGE else None
+        rows = [
+            RetainedRow(*values)
+            for values in await self._fetch(queries.RETAINED, notability, before or ID_UPPER_BOUND, PAGE_SIZE)
+        ]
+        return rows, rows[-1].id if len(rows) == PAGE_SIZE else None
 
     # -- User searches -------------------------------------------------------------------------------------------------
 
-    async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
+    async def ids_with_suffix(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Return the IDs whose hex form ends with `suffix`, newest first."""
         digits = suffix.lower()
         try:
@@ -405,7 +417,9 @@ class PostgresStore:
         except ValueError:
             return []
         # Comparing whole bytes first is faster. An ID has 16 bytes, and SQL offsets start at 1.
-        found = await self._fetch(queries.ENDING, 17 - len(suffix_bytes), suffix_bytes, len(digits), digits, limit)
+        found = await self._fetch(
+            queries.IDS_WITH_SUFFIX, 17 - len(suffix_bytes), suffix_bytes, len(digits), digits, limit
+        )
         return [row["id"] for row in found]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
@@ -414,7 +428,7 @@ class PostgresStore:
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, SLICE_BYTES, query.since_utc, query.owner)
         try:
-            return add_up(rows, query)
+            return sum_usage(rows, query)
         except DecodeError as error:
             raise StoreError(f"a task in the database is damaged ({error}): restore a backup") from error
 
@@ -437,23 +451,23 @@ class PostgresStore:
 
         Returns the matches, and the next `before`, which is empty at the end.
         """
-        condition, values = queries.matching(query, key)
-        first, top = range_of(query.array)
-        before = min(query.before or top, top)
+        condition, values = queries.build_condition(query, key)
+        first, upper_bound = id_range_of(query.array)
+        before = min(query.before or upper_bound, upper_bound)
         lowest = max(first, lowest)
-        size = SCANNED if key == "id" else SCANNED // KEYED_SLICE_DIVISOR
-        ends = await self._fetch(queries.end_of_step(condition, key), lowest, before, size)
+        size = SCAN_STEP_TASKS if key == "id" else SCAN_STEP_TASKS // KEYED_SLICE_DIVISOR
+        ends = await self._fetch(queries.step_end_sql(condition, key), lowest, before, size)
         end = ends[0][0] if ends else lowest
         sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY {key} DESC LIMIT $3"
         found = [TaskRow(*row) for row in await self._fetch(sql, end, before, query.limit, *values)]
         if len(found) == query.limit:
             end = found[-1].id if key == "id" else list_position(found[-1])
-        elif key == "id" and not (query.array or query.with_entries):
-            end = skip_array_entries(end)
+        elif key == "id" and not (query.array or query.with_array_tasks):
+            end = skip_array_tasks(end)
         return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else b""
 
     async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
-        return await newest_of(self, owner, now_utc, only_arrays=only_arrays)
+        return await find_newest(self, owner, now_utc, only_arrays=only_arrays)
 
     def size_bytes(self) -> int:
         """Always 0, because the database is not on this node's disk."""
@@ -472,4 +486,4 @@ class PostgresStore:
     # Defined last, because it shadows the builtin `list` in the rest of the class body.
 
     async def list(self, query: Query) -> list[TaskRow]:
-        return await page_of(self, query)
+        return await read_full_page(self, query)

@@ -9,11 +9,11 @@ import apsw
 from taskd.core.effects import Purge
 from taskd.errors import StoreError
 from taskd.protocol.messages import TaskRow
-from taskd.store.searches import COLUMNS, TOP
+from taskd.store.searches import COLUMNS, ID_UPPER_BOUND
 from taskd.store.sqlite import wire
-from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, cover
+from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, encode_cover
 
-CHANGING = (
+MUTABLE_COLUMNS = (
     "id",
     "state",
     "changed_s",
@@ -29,11 +29,12 @@ CHANGING = (
 """The columns of an updated row, in wire order: the ID and everything that can change in a task."""
 
 INSERT = f"INSERT INTO tasks ({COLUMNS}) VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"
-UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate(CHANGING, 1) if n > 1)} WHERE id = ?1"
+_ASSIGNMENTS = ", ".join(f"{name} = ?{n}" for n, name in enumerate(MUTABLE_COLUMNS, 1) if n > 1)
+UPDATE = f"UPDATE tasks SET {_ASSIGNMENTS} WHERE id = ?1"
 
 # Same ordering as protocol.messages.CommitId.rank. The whole row is replaced, so the highest commit ID alone determines
 # what is stored.
-_TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
+_UPSERT_IF_NEWER = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
     WHERE (excluded.epoch, -excluded.node_id, excluded.boot, excluded.lsn) > (epoch, -node_id, boot, lsn)"""
 _METADATA_COLUMN_COUNT = 14  # See `metadata_values`.
@@ -42,14 +43,14 @@ _REMOVE_METADATA = "DELETE FROM metadata WHERE (kind, owner, name) = (?, ?, ?)"
 _META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 _VERSION_VECTOR = """INSERT INTO version_vector VALUES (?, ?, ?, ?)
     ON CONFLICT DO UPDATE SET lsn = excluded.lsn WHERE excluded.lsn > lsn"""
-_NOT_RESTORED = "DELETE FROM meta WHERE key = 'restored'"
+_CLEAR_RESTORED = "DELETE FROM meta WHERE key = 'restored'"
 _REMOVE = "DELETE FROM tasks WHERE id IN carray(?)"
 _REMOVE_ABSENT = f"""{WITH_COVER} DELETE FROM tasks
     WHERE id > :after AND id <= :until AND id NOT IN (SELECT value FROM carray(:present)) AND {IS_COVERED}"""
 _REMOVE_ALL = f"{WITH_COVER} DELETE FROM tasks WHERE id > :after AND id <= :until AND {IS_COVERED}"
 
 
-def apply(connection: apsw.Connection, write: wire.Write) -> None:
+def apply_write(connection: apsw.Connection, write: wire.Write) -> None:
     """Apply all changes in a commit. On apsw.Error or StoreError, the commit may be partially applied.
 
     Rows are written first and purges last: when several leader commits are combined, a purge is always a task's last
@@ -59,7 +60,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     execute_many = connection.executemany
     if write.term is not None:
         execute(_META, ("term", write.term))
-        execute(_NOT_RESTORED)  # This scheduler now knows a leader, or is the leader.
+        execute(_CLEAR_RESTORED)  # This scheduler now knows a leader, or is the leader.
     if write.metadata:
         execute_many(_METADATA, write.metadata)
     if write.removed_metadata:
@@ -67,7 +68,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     if write.inserted:
         execute_many(INSERT, write.inserted)
     if write.taken:
-        execute_many(_TAKE, write.taken)
+        execute_many(_UPSERT_IF_NEWER, write.taken)
     if write.updated:
         _update(connection, write.updated)
     if write.purged:
@@ -96,7 +97,7 @@ def _purge(connection: apsw.Connection, purge: Purge) -> None:
 
     These are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
     """
-    values = {"after": purge.after, "until": purge.until or TOP, "cover": cover(purge.version_vector)}
+    values = {"after": purge.after, "until": purge.until or ID_UPPER_BOUND, "cover": encode_cover(purge.version_vector)}
     if purge.present:
         connection.execute(_REMOVE_ABSENT, {**values, "present": apsw.carray(purge.present)})
     else:  # An empty array cannot be bound.

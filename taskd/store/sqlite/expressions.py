@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.tasks.arrays import ARRAY_KINDS, ENTRY_KINDS, KIND_OFFSET
+from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_TASK_KINDS, KIND_OFFSET
 from taskd.core.tasks.id_times import KEYED_MARKER, KEYED_MARKER_OFFSET, POSITION_UNITS_PER_S, TIME_PART_BYTES
 from taskd.core.tasks.spec import TaskState
 
@@ -31,18 +31,18 @@ EMPTY_BLOB = blob(b"")
 _KIND = f"substr(id, {KIND_OFFSET + 1}, 1)"  # SQL offsets start at 1.
 
 IS_ARRAY = f"{_KIND} {_between(ARRAY_KINDS)}"
-IS_NOT_ENTRY = f"{_KIND} NOT {_between(ENTRY_KINDS)}"
+IS_NOT_ARRAY_TASK = f"{_KIND} NOT {_between(ARRAY_TASK_KINDS)}"
 IS_UNFINISHED = f"state < {TaskState.SUCCEEDED:d}"
 # An array is never superseded, because its retry may cover only some of its tasks.
 IS_NOT_SUPERSEDED = f"(retried_as = {EMPTY_BLOB} OR {IS_ARRAY})"
 # With `state IN (...)`, SQLite would build a temporary table on every update of a task.
 IS_UNSUCCESSFUL = f"state > {TaskState.SUCCEEDED:d} AND state != {TaskState.CANCELLED:d} AND {IS_NOT_SUPERSEDED}"
 HAS_LABELS = _spec_contains("labels")
-IS_DEPENDENT = f"{_spec_contains('after')} AND {IS_NOT_ENTRY}"
+IS_DEPENDENT = f"{_spec_contains('after')} AND {IS_NOT_ARRAY_TASK}"
 
 # The equivalents of `is_keyed` and `list_position`. The position is hex text because SQLite cannot cast an integer to
 # big-endian bytes.
-IS_KEYED = f"substr(id, {KEYED_MARKER_OFFSET + 1}, {len(KEYED_MARKER)}) = {blob(KEYED_MARKER)} AND {IS_NOT_ENTRY}"
+IS_KEYED = f"substr(id, {KEYED_MARKER_OFFSET + 1}, {len(KEYED_MARKER)}) = {blob(KEYED_MARKER)} AND {IS_NOT_ARRAY_TASK}"
 POSITION = (
     f"printf('%016X', CAST(submitted_s * {POSITION_UNITS_PER_S} AS INTEGER)) || hex(substr(id, {TIME_PART_BYTES + 1}))"
 )

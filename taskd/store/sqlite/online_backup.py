@@ -18,10 +18,10 @@ import apsw
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.job_numbers import COUNTER
+from taskd.core.tasks.job_numbers import JOB_COUNTER_NAME
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.store.sqlite.expressions import EMPTY_BLOB
-from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
+from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, open_reader, open_writer, translate_error
 from taskd.util.system import linux
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
@@ -52,7 +52,7 @@ def snapshot(database: Path, target: Path) -> Snapshot:
             connection.pragma("synchronous", "off")  # The caller makes the copy durable.
             connection.execute("VACUUM INTO ?", (os.fspath(target),))
     except apsw.Error as error:
-        raise explain(error, database) from error
+        raise translate_error(error, database) from error
     return describe(target)
 
 
@@ -63,7 +63,7 @@ def describe(target: Path) -> Snapshot:
             schema = connection.pragma("user_version")
             store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     except apsw.Error as error:
-        raise explain(error, target) from error
+        raise translate_error(error, target) from error
     assert isinstance(schema, int), schema
     assert isinstance(store_id, bytes), store_id
     digest = hashlib.sha256()
@@ -85,11 +85,11 @@ def main(arguments: list[str]) -> None:
         return
     os.nice(NICE)
     try:
-        made = snapshot(Path(database), Path(target))
+        result = snapshot(Path(database), Path(target))
     except StoreError as error:
         sys.stderr.write(error.message)
         sys.exit(DAMAGED_STATUS if isinstance(error, DatabaseDamaged) else 1)
-    os.write(sys.stdout.fileno(), msgspec.json.encode(made))
+    os.write(sys.stdout.fileno(), msgspec.json.encode(result))
 
 
 def checkpoint(database: Path) -> None:
@@ -101,7 +101,7 @@ def checkpoint(database: Path) -> None:
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
-def adopt(path: Path) -> None:
+def prepare_restored(path: Path) -> None:
     """Verify and upgrade the backup at `path`, and give it a new identity so that a scheduler can start from it.
 
     It gets a new store ID, because the original may still be in use. Its contents may be stale, so its scheduler
@@ -113,7 +113,7 @@ def adopt(path: Path) -> None:
             version = connection.pragma("user_version")
             if connection.pragma("application_id") != APPLICATION_ID:
                 raise StoreError(f"{path} is a database of another program")
-            migrations = MIGRATIONS.after(version, "the database in it")
+            migrations = MIGRATIONS.steps_after(version, "the database in it")
             problem = connection.execute("PRAGMA integrity_check(1)").get
             if problem != "ok":
                 raise StoreError(f"the database in it is damaged: {problem}")
@@ -122,10 +122,10 @@ def adopt(path: Path) -> None:
             with connection:
                 for migration in migrations:
                     connection.execute(migration)
-                connection.pragma("user_version", MIGRATIONS.newest)
+                connection.pragma("user_version", MIGRATIONS.latest_version)
                 connection.execute("DELETE FROM meta WHERE key = 'writer'")
                 connection.execute("UPDATE meta SET value = ? WHERE key = 'store_id'", (secrets.token_bytes(16),))
                 connection.execute("INSERT OR REPLACE INTO meta VALUES ('restored', ?)", (bytes([True]),))
-                connection.execute(_SKIP_COUNTS, {"name": COUNTER, "counts": secrets.choice(SKIPPED_COUNTS)})
+                connection.execute(_SKIP_COUNTS, {"name": JOB_COUNTER_NAME, "counts": secrets.choice(SKIPPED_COUNTS)})
     except apsw.Error as error:
-        raise explain(error, path) from error
+        raise translate_error(error, path) from error

@@ -20,46 +20,53 @@ import apsw
 import msgspec
 
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
+from taskd.core.tasks.arrays import (
+    ARRAY_INDEX_MAX,
+    ARRAY_PREFIX_BYTES,
+    array_id_prefix,
+    array_task_id,
+    is_array,
+    is_array_task,
+)
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
-from taskd.core.tasks.history import NotableRow
-from taskd.core.tasks.id_times import last_id_of, list_position
+from taskd.core.tasks.history import RetainedRow
+from taskd.core.tasks.id_times import list_position, max_id_at
 from taskd.core.tasks.spec import FAILED_STATES, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, read_metadata
 from taskd.store.searches import (
     COLUMNS,
+    ID_UPPER_BOUND,
     KEYED_SLICE_DIVISOR,
-    NOTABLE_COLUMNS,
-    TOP,
+    RETAINED_COLUMNS,
     condition_pattern,
     has_labels,
+    id_range_of,
     merge_slices,
-    range_of,
-    skip_array_entries,
+    skip_array_tasks,
 )
 from taskd.store.sqlite.expressions import (
     HAS_LABELS,
     IS_ARRAY,
     IS_DEPENDENT,
     IS_KEYED,
-    IS_NOT_ENTRY,
+    IS_NOT_ARRAY_TASK,
     IS_NOT_SUPERSEDED,
     IS_UNFINISHED,
     IS_UNSUCCESSFUL,
     POSITION,
 )
-from taskd.store.usage import UsageQuery, UsageSlice, add_up
+from taskd.store.usage import UsageQuery, UsageSlice, sum_usage
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
 SLICE_IDS = 100_000  # Tasks per slice if only IDs are needed, which is an index-only scan.
 SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
 UNFINISHED_ROWS = 10_000  # Unfinished tasks per response: about 30 ms.
-LACKING_ROWS = 500  # Rows per `missing_rows` response, which is sent to another scheduler as one message.
-LACKING_BYTES = 1 << 20  # Spec and record bytes per `missing_rows` response. A single row may be larger.
+MISSING_ROWS_MAX = 500  # Rows per `missing_rows` response, which is sent to another scheduler as one message.
+MISSING_BYTES_MAX = 1 << 20  # Spec and record bytes per `missing_rows` response. A single row may be larger.
 FETCH_IDS = 2000  # IDs per request to read tasks.
-IDS = 20_000
-NOTABLE_ROWS = 5000  # Tasks per `retained` response.
+IDS_PER_SLICE = 20_000
+RETAINED_ROWS_MAX = 5000  # Tasks per `retained` response.
 USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
@@ -71,12 +78,12 @@ _JOBS = """SELECT id FROM tasks INDEXED BY tasks_job_number WHERE job_number > 0
 
 _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
 _BY_UNFINISHED_ID = f"INDEXED BY tasks_unfinished WHERE {IS_UNFINISHED}"
-_BY_UNWELL_ID = f"INDEXED BY tasks_unwell WHERE {IS_UNSUCCESSFUL}"
+_BY_UNSUCCESSFUL_ID = f"INDEXED BY tasks_unwell WHERE {IS_UNSUCCESSFUL}"
 _BY_LABELLED_ID = f"INDEXED BY tasks_labelled WHERE {HAS_LABELS}"
 _BY_DEPENDENT_ID = f"INDEXED BY tasks_dependent WHERE {IS_DEPENDENT}"
 _KEYED_COUNTERPART = {
     _BY_UNFINISHED_ID: f"INDEXED BY tasks_keyed_unfinished WHERE {IS_KEYED} AND {IS_UNFINISHED}",
-    _BY_UNWELL_ID: f"INDEXED BY tasks_keyed_unwell WHERE {IS_KEYED} AND {IS_UNSUCCESSFUL}",
+    _BY_UNSUCCESSFUL_ID: f"INDEXED BY tasks_keyed_unwell WHERE {IS_KEYED} AND {IS_UNSUCCESSFUL}",
     _BY_LABELLED_ID: f"INDEXED BY tasks_keyed_labelled WHERE {IS_KEYED} AND {HAS_LABELS}",
 }
 _BY_KEYED_POSITION = f"INDEXED BY tasks_keyed WHERE {IS_KEYED}"
@@ -108,11 +115,11 @@ IS_COVERED = """EXISTS (
 _IS_OLD = f"finished_s > 0 AND finished_s < :before_utc AND notability = 0 AND {IS_COVERED}"
 _OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
     ORDER BY id LIMIT :limit"""
-_YOUNG = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
-_NOTABLE = f"""SELECT {NOTABLE_COLUMNS} FROM tasks INDEXED BY tasks_notable
+_HAS_RECENT = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
+_RETAINED = f"""SELECT {RETAINED_COLUMNS} FROM tasks INDEXED BY tasks_notable
     WHERE notability > 0 AND notability = ? AND id < ? ORDER BY id DESC LIMIT ?"""
 
-_LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
+_MISSING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
     WHERE id > :after AND id <= :until AND NOT {IS_COVERED} ORDER BY id LIMIT :limit"""
 
 
@@ -187,7 +194,7 @@ def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
     return [id for (id,) in connection.execute(_JOBS, (number, limit))]
 
 
-def cover(version_vector: Sequence[CommitId]) -> bytes:
+def encode_cover(version_vector: Sequence[CommitId]) -> bytes:
     """Encode a version vector as the `:cover` parameter of WITH_COVER."""
     return encode_json(version_vector)
 
@@ -209,15 +216,15 @@ def _scan_by_id(
 ) -> tuple[list[TaskRow], bytes]:
     """Scan one slice in descending ID order, going no lower than `lowest`. `extra` is an additional condition."""
     index_and_where, conditions, values = _conditions(query)
-    first, top = range_of(query.array)
-    before = min(query.before or TOP, top)
+    first, upper_bound = id_range_of(query.array)
+    before = min(query.before or ID_UPPER_BOUND, upper_bound)
     end = max(first, lowest, _end_of_slice(connection, index_and_where, before, SLICE_TASKS))
     sql = f"SELECT {COLUMNS} FROM tasks {index_and_where} AND id < ? AND id >= ? {extra} {conditions} ORDER BY id DESC"
-    rows, is_cut = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
-    if is_cut:
+    rows, is_truncated = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
+    if is_truncated:
         return rows, rows[-1].id
-    if not (query.array or query.with_entries):
-        end = skip_array_entries(end)
+    if not (query.array or query.with_array_tasks):
+        end = skip_array_tasks(end)
     return rows, end if end > first else b""
 
 
@@ -226,20 +233,20 @@ def _scan_keyed(connection: apsw.Connection, query: Query, limit: int) -> tuple[
     by_id, conditions, values = _conditions(query)
     source = f"FROM tasks {_KEYED_COUNTERPART.get(by_id, _BY_KEYED_POSITION)} AND {POSITION} < ?"
     order = f"ORDER BY {POSITION} DESC"
-    before = (query.before or TOP).hex().upper()
+    before = (query.before or ID_UPPER_BOUND).hex().upper()
     size = SLICE_TASKS // KEYED_SLICE_DIVISOR
     end = connection.execute(f"SELECT {POSITION} {source} {order} LIMIT 1 OFFSET ?", (before, size - 1)).get or ""
     assert isinstance(end, str)
     sql = f"SELECT {COLUMNS} {source} AND {POSITION} >= ? {conditions} {order}"
-    rows, is_cut = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
-    return rows, list_position(rows[-1]) if is_cut else bytes.fromhex(end)
+    rows, is_truncated = _matching_rows(connection.execute(sql, (before, end, *values)), query, limit)
+    return rows, list_position(rows[-1]) if is_truncated else bytes.fromhex(end)
 
 
-def _matching_rows(found: apsw.Cursor, query: Query, limit: int) -> tuple[list[TaskRow], bool]:
+def _matching_rows(cursor: apsw.Cursor, query: Query, limit: int) -> tuple[list[TaskRow], bool]:
     """Return the rows that have the query's labels, and whether the result was truncated by count or size."""
     rows: list[TaskRow] = []
     size_bytes = 0
-    for values in found:
+    for values in cursor:
         row = TaskRow(*values)
         if not has_labels(row.spec, query.labels):
             continue
@@ -252,27 +259,30 @@ def _matching_rows(found: apsw.Cursor, query: Query, limit: int) -> tuple[list[T
 
 def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int) -> tuple[list[bytes], bytes]:
     """Return one slice of up to `limit` IDs whose hex form ends with `suffix`, newest first, and the next cursor."""
-    before = before or TOP
+    before = before or ID_UPPER_BOUND
     end = _end_of_slice(connection, _BY_ID, before, SLICE_IDS)
-    sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ENTRY} AND substr(hex(id), ?) = ?
+    sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? AND {IS_NOT_ARRAY_TASK} AND substr(hex(id), ?) = ?
         ORDER BY id DESC LIMIT ?"""
-    found = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
-    return [id for (id,) in found], skip_array_entries(end)
+    cursor = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
+    return [id for (id,) in cursor], skip_array_tasks(end)
 
 
-def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
+def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
     """Count one slice of an array's tasks by state. Also return the next cursor."""
-    first, top = range_of(array)
-    before = before or top
+    first, upper_bound = id_range_of(array)
+    before = before or upper_bound
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
     sql = f"SELECT state, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state"
     return dict(connection.execute(sql, (before, end))), end if end > first else b""
 
 
-def notable(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[NotableRow], bytes]:
+def retained(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes]:
     """Return one slice of the tasks with this retention mark, newest first, and the next cursor."""
-    rows = [NotableRow(*values) for values in connection.execute(_NOTABLE, (notability, before or TOP, NOTABLE_ROWS))]
-    return rows, rows[-1].id if len(rows) == NOTABLE_ROWS else b""
+    rows = [
+        RetainedRow(*values)
+        for values in connection.execute(_RETAINED, (notability, before or ID_UPPER_BOUND, RETAINED_ROWS_MAX))
+    ]
+    return rows, rows[-1].id if len(rows) == RETAINED_ROWS_MAX else b""
 
 
 def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks: int) -> bytes:
@@ -286,24 +296,24 @@ def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks:
 def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     """Translate a query into SQL: the clause that selects the best index, further conditions, and their values."""
     conditions = ""
-    if not (query.array or query.with_entries):
-        conditions = f"AND {IS_ARRAY if query.only_arrays else IS_NOT_ENTRY}"
+    if not (query.array or query.with_array_tasks):
+        conditions = f"AND {IS_ARRAY if query.only_arrays else IS_NOT_ARRAY_TASK}"
     values: list[apsw.SQLiteValue] = []
-    if query.ended_after_utc:
+    if query.finished_after_utc:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
-        values.append(query.ended_after_utc)
-    for column, wanted in (
+        values.append(query.finished_after_utc)
+    for column, allowed_values in (
         ("queue", query.queues),
         ("type", query.types),
         ("owner", query.owners),
         ("name", query.names),
     ):
         # Task fields never contain NUL, and a carray of strings cannot hold one.
-        possible = tuple(text for text in wanted if "\0" not in text)
-        if possible:
+        valid_values = tuple(text for text in allowed_values if "\0" not in text)
+        if valid_values:
             conditions += f" AND {column} IN carray(?)"
-            values.append(apsw.carray(possible))
-        elif wanted:
+            values.append(apsw.carray(valid_values))
+        elif allowed_values:
             conditions += " AND false"
     for label in query.labels:
         # In msgpack a label is its key followed by its value. Searching for these bytes skips nearly all tasks without
@@ -323,8 +333,8 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         return _BY_UNFINISHED_ID, conditions, values
     if not query.skips_retried:
         return index, conditions, values
-    is_unwell = FAILED_STATES.issuperset(query.states)
-    return _BY_UNWELL_ID if is_unwell else index, f"{conditions} AND {IS_NOT_SUPERSEDED}", values
+    only_unsuccessful = FAILED_STATES.issuperset(query.states)
+    return _BY_UNSUCCESSFUL_ID if only_unsuccessful else index, f"{conditions} AND {IS_NOT_SUPERSEDED}", values
 
 
 # -- Long reads in slices, in ID order ---------------------------------------------------------------------------------
@@ -340,30 +350,35 @@ def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
     size_bytes = 0
     end = b""
     full_row_ids: list[bytes] = []
-    for columns in backlog_loader.sift(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
+    for columns in backlog_loader.add_tasks(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
         full_row_ids.append(columns[0])
         size_bytes += len(columns[-2]) + len(columns[-1])  # the spec and the record
         if size_bytes > SLICE_BYTES:
             end = columns[0]
             break
-    found = backlog_loader.backlog(get(connection, full_row_ids))
-    return found, end or (backlog_loader.last_id if backlog_loader.count == UNFINISHED_ROWS else b"")
+    result = backlog_loader.backlog(get(connection, full_row_ids))
+    return result, end or (backlog_loader.last_id if backlog_loader.count == UNFINISHED_ROWS else b"")
 
 
-def lacking(
+def missing_rows(
     connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
 ) -> tuple[list[TaskRow], bytes]:
     """Return one slice of the tasks whose last change `version_vector` does not cover, and the next cursor."""
-    end = _upper_end_of_slice(connection, after, TOP)
-    values = {"cover": cover(version_vector), "after": after, "until": end or TOP, "limit": LACKING_ROWS}
-    rows, is_cut = _rows(connection.execute(_LACKING, values), LACKING_BYTES)
-    return rows, rows[-1].id if is_cut or len(rows) == LACKING_ROWS else end
+    end = _upper_end_of_slice(connection, after, ID_UPPER_BOUND)
+    values = {
+        "cover": encode_cover(version_vector),
+        "after": after,
+        "until": end or ID_UPPER_BOUND,
+        "limit": MISSING_ROWS_MAX,
+    }
+    rows, is_truncated = _read_rows(connection.execute(_MISSING, values), MISSING_BYTES_MAX)
+    return rows, rows[-1].id if is_truncated or len(rows) == MISSING_ROWS_MAX else end
 
 
 def fetch(connection: apsw.Connection, ids: list[bytes]) -> tuple[list[TaskRow], bytes]:
     """Return as many rows for `ids` as fit in a slice, and the last ID read (empty if all were read)."""
-    rows, is_cut = _rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), SLICE_BYTES)
-    return rows, rows[-1].id if is_cut else b""
+    rows, is_truncated = _read_rows(connection.execute(_GET, (apsw.carray(tuple(ids)),)), SLICE_BYTES)
+    return rows, rows[-1].id if is_truncated else b""
 
 
 def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
@@ -373,19 +388,19 @@ def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
     """Return one slice of all IDs, and the next cursor."""
-    found = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS))
-    ids = [id for (id,) in found]
-    return ids, ids[-1] if len(ids) == IDS else b""
+    cursor = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS_PER_SLICE))
+    ids = [id for (id,) in cursor]
+    return ids, ids[-1] if len(ids) == IDS_PER_SLICE else b""
 
 
 def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
     """Sum the usage of one slice of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
     values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
-        return add_up(rows, query)
+        return sum_usage(rows, query)
 
 
-def ended(
+def purgeable_ids(
     connection: apsw.Connection, before_utc: float, old_commits: Sequence[CommitId], after: bytes, limit: int
 ) -> tuple[list[bytes], bytes]:
     """Return up to `limit` purgeable task IDs from one slice, and the next cursor.
@@ -394,33 +409,38 @@ def ended(
     so IDs later than `before_utc` are not examined. If a slice ends inside an array that must be kept, the cursor skips
     the rest of its tasks.
     """
-    until = last_id_of(before_utc)
+    until = max_id_at(before_utc)
     end = _upper_end_of_slice(connection, after, until)
-    old: dict[str, apsw.SQLiteValue] = {"before_utc": before_utc, "cover": cover(old_commits)}
-    found = [id for (id,) in connection.execute(_OLD, {**old, "after": after, "until": end or until, "limit": limit})]
-    if len(found) == limit:
-        end = found[-1]
-    can_purge = cache(partial(_can_purge, connection, old))  # An array's tasks share an ID prefix.
-    if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]):
-        end = entry_id(end, NUMBER_MAX)
-    return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], end
+    age_parameters: dict[str, apsw.SQLiteValue] = {"before_utc": before_utc, "cover": encode_cover(old_commits)}
+    candidates = [
+        id
+        for (id,) in connection.execute(_OLD, {**age_parameters, "after": after, "until": end or until, "limit": limit})
+    ]
+    if len(candidates) == limit:
+        end = candidates[-1]
+    can_purge = cache(partial(_can_purge, connection, age_parameters))  # An array's tasks share an ID prefix.
+    if end and is_array_task(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]):
+        end = array_task_id(end, ARRAY_INDEX_MAX)
+    return [id for id in candidates if can_purge(id[:ARRAY_PREFIX_BYTES])], end
 
 
-def _can_purge(connection: apsw.Connection, old: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
+def _can_purge(connection: apsw.Connection, age_parameters: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
     """Whether an old task can be purged. An array task can if its array is old too; an array, once it has no tasks."""
     if is_array(id):
-        return connection.execute(_FINISHED, range_of(id)).get is None
-    if not is_entry(id):
+        return connection.execute(_FINISHED, id_range_of(id)).get is None
+    if not is_array_task(id):
         return True
-    array = array_prefix(id)
-    return connection.execute(_YOUNG, {**old, "first": array, "top": array + TOP}).get is None
+    array = array_id_prefix(id)
+    return (
+        connection.execute(_HAS_RECENT, {**age_parameters, "first": array, "top": array + ID_UPPER_BOUND}).get is None
+    )
 
 
-def _rows(found: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool]:
+def _read_rows(cursor: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool]:
     """Read rows from `cursor` up to `bytes_max`. Also return whether the result was truncated."""
     rows: list[TaskRow] = []
     size_bytes = 0
-    for values in found:
+    for values in cursor:
         row = TaskRow(*values)
         rows.append(row)
         size_bytes += len(row.spec) + len(row.record)

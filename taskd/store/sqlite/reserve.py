@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 
 RESERVE_BYTES = 64 << 20
-PART_OF_DISK = 16  # On a small disk, the reserve uses at most 1/16 of the disk.
+DISK_FRACTION_DIVISOR = 16  # On a small disk, the reserve uses at most 1/16 of the disk.
 OPENING_BYTES = 1 << 20
-LOOK_EVERY_S = 1.0
+CHECK_INTERVAL_S = 1.0
 SHARED_MEMORY_BYTES = 256 << 10  # Enough for a write-ahead log of 256 MiB.
 
 
@@ -31,17 +31,17 @@ class Reserve:
         now = time.monotonic()
         if self._is_filled or now < self._next_check_at:
             return
-        self._next_check_at = now + LOOK_EVERY_S
+        self._next_check_at = now + CHECK_INTERVAL_S
         try:
             disk = os.statvfs(os.path.dirname(self._path))
-            size_bytes = min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+            size_bytes = min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // DISK_FRACTION_DIVISOR)
             if disk.f_bavail * disk.f_frsize >= 2 * size_bytes:
                 _allocate(self._path, size_bytes)
                 self._is_filled = True
         except OSError:
             self.release()
 
-    def make_room(self) -> None:
+    def free_space_for_open(self) -> None:
         """Release the reserve before opening the database. Raises OSError if the disk is still too full."""
         self.release()
         try:
@@ -71,8 +71,8 @@ def allocate_shared_memory(database: Path) -> None:
 
 
 def _allocate(path: str, size_bytes: int) -> None:
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
-        os.posix_fallocate(file, 0, size_bytes)
+        os.posix_fallocate(fd, 0, size_bytes)
     finally:
-        os.close(file)
+        os.close(fd)

@@ -12,7 +12,7 @@ from pathlib import Path
 import apsw
 from msgspec import Struct
 
-from taskd.errors import DatabaseDamaged, NoRoom, StoreError
+from taskd.errors import DatabaseDamaged, DatabaseFull, StoreError
 from taskd.store.migrations import Migrations
 from taskd.store.sqlite import expressions
 from taskd.store.sqlite.reserve import Reserve
@@ -20,7 +20,7 @@ from taskd.store.sqlite.reserve import Reserve
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
 # The page size. Large rows are 10 to 30 % faster than with 4096 bytes, and small rows are equally fast.
 PAGE_BYTES = 8192
-BUSY_S = 10.0  # How long to wait for another program, for example a backup, that has locked the database.
+BUSY_TIMEOUT_S = 10.0  # How long to wait for another program, for example a backup, that has locked the database.
 WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
 MIGRATIONS = Migrations(
@@ -62,17 +62,17 @@ def check_library(version: str, compile_options: tuple[str, ...]) -> None:
 def prepare(path: Path) -> StoreIdentity:
     """Create or upgrade the database and become its sole writer, locking out processes that opened it earlier.
 
-    Raises NoRoom if the disk is full even after releasing the reserve. Raises StoreError if the file is not a taskd
-    database, is newer than this version, is corrupt, or is not writable. In both cases nothing was changed.
+    Raises DatabaseFull if the disk is full even after releasing the reserve. Raises StoreError if the file is not a
+    taskd database, is newer than this version, is corrupt, or is not writable. In both cases nothing was changed.
     """
     check_library(apsw.sqlite_lib_version(), apsw.compile_options)
     try:
-        Reserve(path).make_room()
+        Reserve(path).free_space_for_open()
         with contextlib.suppress(FileExistsError):  # Private from the start, because tasks may have secrets in `env`.
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     except OSError as error:
         if error.errno == errno.ENOSPC:
-            raise NoRoom(f"the disk containing {path} is full: free some space") from error
+            raise DatabaseFull(f"the disk containing {path} is full: free some space") from error
         raise StoreError(f"{path} cannot be created: {error.strerror}") from error
     try:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
@@ -80,7 +80,7 @@ def prepare(path: Path) -> StoreIdentity:
         with contextlib.closing(open_writer(path, is_new=True)) as connection:
             return _upgrade_and_claim(connection, path)
     except apsw.Error as error:
-        raise explain(error, path) from error
+        raise translate_error(error, path) from error
 
 
 def open_writer(path: Path, *, is_new: bool = False) -> apsw.Connection:
@@ -103,33 +103,35 @@ def open_reader(path: Path) -> apsw.Connection:
     return _open(path, apsw.SQLITE_OPEN_READONLY)
 
 
-def explain(error: apsw.Error, path: Path) -> StoreError:
+def translate_error(error: apsw.Error, path: Path) -> StoreError:
     """Translate an SQLite error into a StoreError with advice."""
-    text = str(error)
+    detail = str(error)
     code = apsw.mapping_extended_result_codes.get(getattr(error, "extendedresult", 0))
     if isinstance(code, str):
-        text += f", {code}"
+        detail += f", {code}"
     match error:
         case apsw.CorruptError() | apsw.NotADBError():
-            return DatabaseDamaged(f"{path} is damaged or not a database ({text}): {_DAMAGE_ADVICE}")
+            return DatabaseDamaged(f"{path} is damaged or not a database ({detail}): {_DAMAGE_ADVICE}")
         case apsw.FullError():
-            return NoRoom(f"the disk containing {path} is full ({text}): free some space")
+            return DatabaseFull(f"the disk containing {path} is full ({detail}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():
-            what = f"{path} cannot be written ({text}): check the permissions and whether the disk is mounted read-only"
+            message = (
+                f"{path} cannot be written ({detail}): check the permissions and whether the disk is mounted read-only"
+            )
         case apsw.CantOpenError():
-            what = f"{path} cannot be opened ({text}): check that its directory exists and is writable"
+            message = f"{path} cannot be opened ({detail}): check that its directory exists and is writable"
         case apsw.BusyError() | apsw.LockedError():
-            what = f"another program has locked {path} ({text})"
+            message = f"another program has locked {path} ({detail})"
         case apsw.IOError():
-            what = f"reading or writing {path} failed ({text}): check the disk"
+            message = f"reading or writing {path} failed ({detail}): check the disk"
         case _:
-            what = f"{path}: {text}"
-    return StoreError(what)
+            message = f"{path}: {detail}"
+    return StoreError(message)
 
 
 def _open(path: Path, flags: int) -> apsw.Connection:
     connection = apsw.Connection(os.fspath(path), flags=flags)
-    connection.set_busy_timeout(round(BUSY_S * 1000))
+    connection.set_busy_timeout(round(BUSY_TIMEOUT_S * 1000))
     # A transaction then waits for another program's lock at its start, not in the middle.
     connection.transaction_mode = "IMMEDIATE"
     return connection
@@ -141,7 +143,7 @@ def _check_format(connection: apsw.Connection, path: Path) -> None:
     is_empty = not version and connection.execute("SELECT 1 FROM sqlite_schema").get is None
     if connection.pragma("application_id") != APPLICATION_ID and not is_empty:
         raise StoreError(f"{path} is a database that belongs to another program: give taskd its own directory")
-    MIGRATIONS.after(version, str(path))  # Raises if the version is too old or too new.
+    MIGRATIONS.steps_after(version, str(path))  # Raises if the version is too old or too new.
 
 
 def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
@@ -150,16 +152,16 @@ def _upgrade_and_claim(connection: apsw.Connection, path: Path) -> StoreIdentity
     with connection:  # One transaction, so a crash leaves the old or the new version.
         version = connection.pragma("user_version")
         # An upgrade takes about 2 s for a million tasks, and everything waits for it.
-        if 0 < version < MIGRATIONS.newest:
-            fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": MIGRATIONS.newest}
+        if 0 < version < MIGRATIONS.latest_version:
+            fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": MIGRATIONS.latest_version}
             _logger.info("the database is being upgraded; a large one takes a while", extra={"fields": fields})
-        for migration in MIGRATIONS.after(version, str(path)):
+        for migration in MIGRATIONS.steps_after(version, str(path)):
             connection.execute(migration)
         if not version:
             connection.pragma("application_id", APPLICATION_ID)
             connection.execute("INSERT INTO meta VALUES ('store_id', ?)", (secrets.token_bytes(16),))
-        if version < MIGRATIONS.newest:
-            connection.pragma("user_version", MIGRATIONS.newest)
+        if version < MIGRATIONS.latest_version:
+            connection.pragma("user_version", MIGRATIONS.latest_version)
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:

@@ -25,34 +25,34 @@ import msgspec
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import number_of
+from taskd.core.tasks.arrays import array_index_of
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.history import RetainedRow
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values
-from taskd.store.searches import newest_of, page_of
+from taskd.store.searches import find_newest, read_full_page
 from taskd.store.sqlite import queries, wire
-from taskd.store.sqlite.changes import CHANGING
+from taskd.store.sqlite.changes import MUTABLE_COLUMNS
 from taskd.store.sqlite.channel import Channel
-from taskd.store.sqlite.schema import explain, open_reader, prepare
+from taskd.store.sqlite.schema import open_reader, prepare, translate_error
 from taskd.store.usage import UsageQuery, UsageSlice
 from taskd.util.formats.problem import Problem
 from taskd.util.system import subprograms
 
-CLOSE_S = 30.0  # For the last commit and checkpoint. The process is then killed, which loses nothing durable.
-KILLED_S = 2.0  # For a killed process to exit. It lingers as long as its disk hangs.
-UNANSWERED_S = 15.0  # A slower request is reported as a problem, even if its process is still working.
-EXIT_S = 0.1  # A dying process's sockets close slightly before its exit status is available.
+CLOSE_TIMEOUT_S = 30.0  # For the last commit and checkpoint. The process is then killed, which loses nothing durable.
+KILL_TIMEOUT_S = 2.0  # For a killed process to exit. It lingers as long as its disk hangs.
+UNRESPONSIVE_S = 15.0  # A slower request is reported as a problem, even if its process is still working.
+EXIT_STATUS_WAIT_S = 0.1  # A dying process's sockets close slightly before its exit status is available.
 # Requested socket buffer size; the kernel may grant less. A typical commit is sent in one write.
 SOCKET_BYTES = 1 << 20
 
 ROWS_ON_LOOP = 200
 BYTES_ON_LOOP = 256 << 10
-ENDED_IDS_MAX = 5000
-ENDED_SLICES_MAX = 10  # Slices read per `finished_before` call: about 50 ms.
+PURGEABLE_IDS_MAX = 5000
+PURGEABLE_SLICES_MAX = 10  # Slices read per `finished_before` call: about 50 ms.
 
-_changing = attrgetter(*CHANGING)
+_mutable_columns_of = attrgetter(*MUTABLE_COLUMNS)
 _encode_json = msgspec.json.Encoder().encode
 
 
@@ -68,26 +68,26 @@ class SQLiteStore:
         """
         path = Path(path).absolute()
         identity = prepare(path)
-        with contextlib.ExitStack() as undo:
-            commits, their_commits = _socket_pair(undo)
-            reads, their_reads = _socket_pair(undo)
-            searches, their_searches = _socket_pair(undo)
+        with contextlib.ExitStack() as cleanup:
+            commits, child_commits = _socket_pair(cleanup)
+            reads, child_reads = _socket_pair(cleanup)
+            searches, child_searches = _socket_pair(cleanup)
             try:
                 reader = open_reader(path)
                 moved_to = queries.moved_to(reader)  # This also opens the shared memory.
             except apsw.Error as error:
-                raise explain(error, path) from error
-            undo.callback(reader.close)
+                raise translate_error(error, path) from error
+            cleanup.callback(reader.close)
             if moved_to is not None:
                 raise StoreError(
                     f"the tasks of {path} were moved to {moved_to}: set `url` in [store], or move them back "
                     "with `taskd store move URL --back`"
                 )
-            process = _start_process(path, identity.writer, their_commits, their_reads, their_searches)
-            undo.pop_all()
-        their_commits.close()
-        their_reads.close()
-        their_searches.close()
+            process = _start_process(path, identity.writer, child_commits, child_reads, child_searches)
+            cleanup.pop_all()
+        child_commits.close()
+        child_reads.close()
+        child_searches.close()
         self.store_id = identity.store_id
         self.path = path
         self._file_ids = _file_ids(path)
@@ -99,35 +99,35 @@ class SQLiteStore:
         self._searches = Channel(searches, self._on_socket_closed)  # user searches
         self._channels = (self._commits, self._reads, self._searches)
         self._has_hung = False
-        self._large_read = asyncio.Lock()
+        self._large_read_lock = asyncio.Lock()
         self._is_closed = False
-        self._damage = ""  # from the first error that reported corruption
+        self._corruption_message = ""  # from the first error that reported corruption
 
     def problems(self) -> list[Problem]:
         """Return this database's current problems."""
-        return self._damage_problems() + self._silence_problems()
+        return self._corruption_problems() + self._unresponsive_problems()
 
-    def _silence_problems(self) -> list[Problem]:
-        if all(channel.waited_s < UNANSWERED_S for channel in self._channels):
+    def _unresponsive_problems(self) -> list[Problem]:
+        if all(channel.waited_s < UNRESPONSIVE_S for channel in self._channels):
             return []
         advice = f"check the disk: findmnt -T {shlex.quote(str(self.path))}; sudo dmesg | tail"
         return [Problem("database", f"the database {self.path} is not responding", advice, subject="no answer")]
 
-    def _damage_problems(self) -> list[Problem]:
+    def _corruption_problems(self) -> list[Problem]:
         """Report corruption found by any read. It affects the whole node, not just the caller that got the error."""
-        damage = self._damage or self._reads.damage or self._searches.damage
-        if not damage:
+        message = self._corruption_message or self._reads.corruption_message or self._searches.corruption_message
+        if not message:
             return []
         advice = (
             "stop this scheduler. If another scheduler is in sync, move the file away and start it again. "
             "Otherwise restore a backup: taskd restore FILE --force"
         )
-        return [Problem("database", f"the database {self.path} is damaged", advice, detail=damage)]
+        return [Problem("database", f"the database {self.path} is damaged", advice, detail=message)]
 
-    def record_if_damage(self, error: StoreError) -> StoreError:
+    def record_if_corrupt(self, error: StoreError) -> StoreError:
         """Record `error` for `problems` if it reports corruption, and return it."""
         if isinstance(error, DatabaseDamaged):
-            self._damage = self._damage or error.message
+            self._corruption_message = self._corruption_message or error.message
         return error
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -135,14 +135,14 @@ class SQLiteStore:
     async def commit(self, commit: Commit) -> None:
         """Write a commit atomically and durably.
 
-        Raises NoRoom if nothing was written, and StoreError if the outcome is unknown. After a disk error, or after
-        another process has opened the database, every commit fails.
+        Raises DatabaseFull if nothing was written, and StoreError if the outcome is unknown. After a disk error, or
+        after another process has opened the database, every commit fails.
         """
         write = wire.Write(
             term=None if commit.term is None else _encode_json(commit.term),
             inserted=commit.inserted,
-            updated=[_changing(row) for row in commit.updated],
-            taken=commit.taken,
+            updated=[_mutable_columns_of(row) for row in commit.updated],
+            taken=commit.replicated,
             purged=commit.purged,
             purges=commit.purges,
             version_vector=[
@@ -154,9 +154,9 @@ class SQLiteStore:
             metadata=[metadata_values(row) for row in commit.metadata if not row.is_removal],
             removed_metadata=[row.key for row in commit.metadata if row.is_removal],
         )
-        await self._commits.ask(write)
+        await self._commits.request(write)
 
-    async def exchange_heartbeat(self, ours: Term | None) -> LeaderHeartbeat:
+    async def exchange_heartbeat(self, our_term: Term | None) -> LeaderHeartbeat:
         """Not supported: only shared databases have a leader heartbeat."""
         raise NotImplementedError
 
@@ -205,9 +205,9 @@ class SQLiteStore:
         try:
             yield
         except apsw.Error as error:
-            raise self.record_if_damage(explain(error, self.path)) from error
+            raise self.record_if_corrupt(translate_error(error, self.path)) from error
         except msgspec.DecodeError as error:
-            raise self.record_if_damage(
+            raise self.record_if_corrupt(
                 DatabaseDamaged(f"{self.path} is damaged ({error}): restore a backup")
             ) from error
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite or Python cannot represent.
@@ -220,11 +220,13 @@ class SQLiteStore:
 
         Raises StoreError, Overloaded.
         """
-        answer = await self._reads.ask(wire.Unfinished(after))
-        assert isinstance(answer, wire.Waiting), answer
-        return answer.backlog, answer.next or None
+        response = await self._reads.request(wire.Unfinished(after))
+        assert isinstance(response, wire.Waiting), response
+        return response.backlog, response.next or None
 
-    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+    async def missing_rows(
+        self, version_vector: Sequence[CommitId], after: bytes
+    ) -> tuple[list[TaskRow], bytes | None]:
         """Return tasks above `after` whose last change `version_vector` does not cover, and the next cursor or None.
 
         Returns at most 500 tasks or about 1 MiB, and often none, because each call examines at most 20,000. Takes about
@@ -244,11 +246,11 @@ class SQLiteStore:
                 if queries.size_bytes(self._reader, distinct) <= BYTES_ON_LOOP:
                     return queries.get(self._reader, distinct)
         rows: dict[bytes, TaskRow] = {}
-        left = await self._fetch(sorted(distinct), rows)
-        if left:
-            async with self._large_read:  # One at a time, to bound memory use.
-                while left:
-                    left = await self._fetch(left, rows)
+        remaining = await self._fetch(sorted(distinct), rows)
+        if remaining:
+            async with self._large_read_lock:  # One at a time, to bound memory use.
+                while remaining:
+                    remaining = await self._fetch(remaining, rows)
         return [rows[task_id] for task_id in distinct if task_id in rows]
 
     async def _fetch(self, ids: list[bytes], rows: dict[bytes, TaskRow]) -> list[bytes]:
@@ -265,20 +267,20 @@ class SQLiteStore:
 
         Raises StoreError, Overloaded.
         """
-        answer = await self._reads.ask(wire.AllIds(after))
-        assert isinstance(answer, wire.Ids), answer
-        return answer.ids, answer.next or None
+        response = await self._reads.request(wire.AllIds(after))
+        assert isinstance(response, wire.Ids), response
+        return response.ids, response.next or None
 
     async def states(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """Return the states of those of `ids` that exist. Raises StoreError, Overloaded."""
         states: dict[bytes, int] = {}
         for start in range(0, len(ids), queries.FETCH_IDS):
-            answer = await self._reads.ask(wire.ReadStates(list(ids[start : start + queries.FETCH_IDS])))
-            assert isinstance(answer, wire.States), answer
-            states |= answer.states
+            response = await self._reads.request(wire.ReadStates(list(ids[start : start + queries.FETCH_IDS])))
+            assert isinstance(response, wire.States), response
+            states |= response.states
         return states
 
-    async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
+    async def array_task_counts(self, array: bytes) -> tuple[dict[int, int], int | None]:
         """Count an array's materialized tasks by state. Also return the highest index, or None if there are none.
 
         Takes about 0.4 s per million tasks. Raises StoreError, Overloaded.
@@ -287,47 +289,50 @@ class SQLiteStore:
         total = Counter[int]()
         before = b""
         while True:
-            answer = await self._reads.ask(wire.Count(before, array))
-            assert isinstance(answer, wire.Counts), answer
-            total.update(answer.counts)
-            if not (before := answer.next):
-                return dict(total), number_of(newest[0].id) if newest else None
+            response = await self._reads.request(wire.Count(before, array))
+            assert isinstance(response, wire.Counts), response
+            total.update(response.counts)
+            if not (before := response.next):
+                return dict(total), array_index_of(newest[0].id) if newest else None
 
-    async def ended_before(
+    async def finished_before(
         self, time_utc: float, old_commits: Sequence[CommitId], after: bytes
     ) -> tuple[list[bytes], bytes | None]:
         """Return up to 5,000 purgeable task IDs above `after` in ascending order, and the next cursor or None.
 
-        See core.effects.ReadOld. Only IDs created before `time_utc` are read, so this is cheap if nothing is old. If
-        many old tasks are unfinished or finished recently, one call reads up to 200,000. Raises StoreError, Overloaded.
+        See core.effects.ReadExpired. Only IDs created before `time_utc` are read, so this is cheap if nothing is old.
+        If many old tasks are unfinished or finished recently, one call reads up to 200,000. Raises StoreError,
+        Overloaded.
         """
         ids: list[bytes] = []
-        for _ in range(ENDED_SLICES_MAX):
-            answer = await self._reads.ask(wire.Ended(time_utc, list(old_commits), after, ENDED_IDS_MAX - len(ids)))
-            assert isinstance(answer, wire.Ids), answer
-            ids += answer.ids
-            after = answer.next
-            if not after or len(ids) >= ENDED_IDS_MAX:
+        for _ in range(PURGEABLE_SLICES_MAX):
+            response = await self._reads.request(
+                wire.Ended(time_utc, list(old_commits), after, PURGEABLE_IDS_MAX - len(ids))
+            )
+            assert isinstance(response, wire.Ids), response
+            ids += response.ids
+            after = response.next
+            if not after or len(ids) >= PURGEABLE_IDS_MAX:
                 break
         return ids, after or None
 
-    async def notable(self, notability: int, before: bytes) -> tuple[list[NotableRow], bytes | None]:
+    async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
         """Return up to 5,000 retained tasks below `before`, newest first, and the next cursor or None.
 
         Raises StoreError, Overloaded.
         """
-        answer = await self._reads.ask(wire.ScanNotable(notability, before))
-        assert isinstance(answer, wire.NotableRows), answer
-        return answer.rows, answer.next or None
+        response = await self._reads.request(wire.ScanNotable(notability, before))
+        assert isinstance(response, wire.NotableRows), response
+        return response.rows, response.next or None
 
     async def _slice_of_rows(self, request: wire.Read) -> tuple[list[TaskRow], bytes | None]:
-        answer = await self._reads.ask(request)
-        assert isinstance(answer, wire.Rows), answer
-        return answer.rows, answer.next or None
+        response = await self._reads.request(request)
+        assert isinstance(response, wire.Rows), response
+        return response.rows, response.next or None
 
     # -- Long reads for users, in another process ----------------------------------------------------------------------
 
-    async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
+    async def ids_with_suffix(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Return up to `limit` IDs whose hex form (without hyphens) ends with `suffix`, newest first.
 
         Raises StoreError, Overloaded.
@@ -335,36 +340,36 @@ class SQLiteStore:
         ids: list[bytes] = []
         before = b""
         while len(ids) < limit:
-            answer = await self._searches.ask(wire.ScanIds(suffix, before, limit - len(ids)))
-            assert isinstance(answer, wire.Ids), answer
-            ids += answer.ids
-            before = answer.next
+            response = await self._searches.request(wire.ScanIds(suffix, before, limit - len(ids)))
+            assert isinstance(response, wire.Ids), response
+            ids += response.ids
+            before = response.next
             if not before:
                 break
         return ids
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         """Sum the resource usage of up to 1,000 tasks with IDs above `after`. Raises StoreError, Overloaded."""
-        answer = await self._searches.ask(wire.AddUpUsage(query, after))
-        assert isinstance(answer, wire.Sums), answer
-        return answer.usage
+        response = await self._searches.request(wire.AddUpUsage(query, after))
+        assert isinstance(response, wire.Sums), response
+        return response.usage
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Run one bounded search step. Return the matches, newest first, and the next `before` or None.
 
         Raises StoreError, Overloaded.
         """
-        answer = await self._searches.ask(wire.Scan(query, query.limit))
-        assert isinstance(answer, wire.Rows), answer
-        return answer.rows, answer.next or None
+        response = await self._searches.request(wire.Scan(query, query.limit))
+        assert isinstance(response, wire.Rows), response
+        return response.rows, response.next or None
 
     async def list(self, query: Query) -> list[TaskRow]:
         """Return one full page of tasks, newest first, however long that takes. Raises StoreError, Overloaded."""
-        return await page_of(self, query)
+        return await read_full_page(self, query)
 
     async def newest(self, owner: str, now_utc: float, *, only_arrays: bool = False) -> bytes | None:
         """Return the ID of the task or array that this owner submitted last. Raises StoreError, Overloaded."""
-        return await newest_of(self, owner, now_utc, only_arrays=only_arrays)
+        return await find_newest(self, owner, now_utc, only_arrays=only_arrays)
 
     # -- Files ---------------------------------------------------------------------------------------------------------
 
@@ -380,7 +385,7 @@ class SQLiteStore:
 
         Blocks user searches while it runs. Raises StoreError, Overloaded.
         """
-        await self._searches.ask(wire.CopyInto(os.fsencode(target)))
+        await self._searches.request(wire.CopyInto(os.fsencode(target)))
 
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. Raises StoreError."""
@@ -393,10 +398,10 @@ class SQLiteStore:
     def free_bytes(self) -> int:
         """Return the bytes available to us on the database's disk. Raises StoreError."""
         try:
-            found = os.statvfs(self.path.parent)
+            stats = os.statvfs(self.path.parent)
         except OSError as error:
             raise StoreError(f"{self.path}: {error.strerror}") from error
-        return found.f_bavail * found.f_frsize
+        return stats.f_bavail * stats.f_frsize
 
     def close(self) -> None:
         """Close the files after finishing all requests. Blocks for a few milliseconds."""
@@ -408,19 +413,19 @@ class SQLiteStore:
         self._searches.close()
         self._commits.close()
         try:
-            self._process.wait(KILLED_S if self._has_hung else CLOSE_S)
+            self._process.wait(KILL_TIMEOUT_S if self._has_hung else CLOSE_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(KILLED_S)
+                self._process.wait(KILL_TIMEOUT_S)
 
     def _on_socket_closed(self) -> str:
         """Report that a store process is gone, and return the error message for the requests that now fail."""
         try:
-            ended = f"exited with status {self._process.wait(EXIT_S)}"
+            status = f"exited with status {self._process.wait(EXIT_STATUS_WAIT_S)}"
         except subprocess.TimeoutExpired:
-            ended = "stopped responding"
-        reason = f"the process {self._process.pid} that writes {self.path} {ended}"
+            status = "stopped responding"
+        reason = f"the process {self._process.pid} that writes {self.path} {status}"
         self._report_lost(reason)
         return reason
 
@@ -431,33 +436,33 @@ class SQLiteStore:
 
 def _file_ids(path: Path) -> list[tuple[int, int]]:
     """Return the (device, inode) of the database and its write-ahead log, if they exist. Raises OSError."""
-    found = []
+    file_ids = []
     for suffix in ("", "-wal"):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             status = os.stat(f"{path}{suffix}")
-            found.append((status.st_dev, status.st_ino))
-    return found
+            file_ids.append((status.st_dev, status.st_ino))
+    return file_ids
 
 
-def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
+def _socket_pair(cleanup: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
     """Create a socket pair: our non-blocking end, and the store process's end."""
-    ours, theirs = socket.socketpair()
-    undo.callback(ours.close)
-    undo.callback(theirs.close)
-    ours.setblocking(False)
-    for end in (ours, theirs):
+    parent_end, child_end = socket.socketpair()
+    cleanup.callback(parent_end.close)
+    cleanup.callback(child_end.close)
+    parent_end.setblocking(False)
+    for end in (parent_end, child_end):
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
-    return ours, theirs
+    return parent_end, child_end
 
 
 def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subprocess.Popen[bytes]:
     """Start the store process with its sockets for commits, internal reads and searches, in that order."""
-    files = [each.fileno() for each in sockets]
+    fds = [sock.fileno() for sock in sockets]
     try:
         return subprocess.Popen(
-            subprograms.command("store", path, writer.hex(), *files),
+            subprograms.command("store", path, writer.hex(), *fds),
             stdin=subprocess.DEVNULL,
-            pass_fds=files,
+            pass_fds=fds,
             env=subprograms.environment(os.environ),
             process_group=0,  # The daemon handles Ctrl-C.
         )

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Purge
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.history import NotableRow
+from taskd.core.tasks.history import RetainedRow
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
@@ -100,7 +100,7 @@ class AllIds(_Value, frozen=True):
 
 
 class Ended(_Value, frozen=True):
-    """Read one slice of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadOld."""
+    """Read one slice of up to `limit` purgeable task IDs, in ascending order; see core.effects.ReadExpired."""
 
     before_utc: float
     old_commits: list[CommitId]
@@ -149,7 +149,7 @@ class Waiting(_Value, frozen=True):
 class NotableRows(_Value, frozen=True):
     """A slice of the retained tasks, and the next cursor."""
 
-    rows: list[NotableRow]
+    rows: list[RetainedRow]
     next: bytes
 
 
@@ -183,7 +183,7 @@ class Failed(_Value, frozen=True):
     """The request failed."""
 
     reason: str
-    lacks_room: bool = False  # If true, nothing was written.
+    is_disk_full: bool = False  # If true, nothing was written.
     is_damaged: bool = False
 
 
@@ -213,11 +213,11 @@ Read = (
     | AddUpUsage
     | CopyInto
 )
-Answer = Written | Rows | Waiting | NotableRows | Ids | Counts | States | Sums | Alive | Failed
+StoreResponse = Written | Rows | Waiting | NotableRows | Ids | Counts | States | Sums | Alive | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode
 decode_read: Callable[[bytes], Read] = msgspec.msgpack.Decoder(Read).decode
-decode_answer: Callable[[memoryview], Answer] = msgspec.msgpack.Decoder(Answer).decode
+decode_response: Callable[[memoryview], StoreResponse] = msgspec.msgpack.Decoder(StoreResponse).decode
 
 
 def frame(value: Struct) -> bytearray:

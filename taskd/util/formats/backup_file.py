@@ -37,26 +37,26 @@ class Manifest(Struct, frozen=True):
     sha256: str
 
 
-def head(manifest: Manifest, made_utc: float) -> bytes:
+def encode_prefix(manifest: Manifest, created_utc: float) -> bytes:
     """Return the bytes that precede the database in a backup file."""
     text = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     return (
-        _tar_header(_MANIFEST, len(text), made_utc)
+        _tar_header(_MANIFEST, len(text), created_utc)
         + text
         + _padding(len(text))
-        + _tar_header(DATABASE, manifest.bytes, made_utc)
+        + _tar_header(DATABASE, manifest.bytes, created_utc)
     )
 
 
-def tail(manifest: Manifest) -> bytes:
+def encode_suffix(manifest: Manifest) -> bytes:
     """Return the bytes that follow the database in a backup file."""
     return _padding(manifest.bytes) + bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _tar_header(name: str, size: int, made_utc: float) -> bytes:
+def _tar_header(name: str, size: int, created_utc: float) -> bytes:
     info = tarfile.TarInfo(name)
     info.size = size
-    info.mtime = int(made_utc)
+    info.mtime = int(created_utc)
     info.mode = 0o600
     return info.tobuf(tarfile.GNU_FORMAT)
 
@@ -90,7 +90,7 @@ class BackupFile:
     def close(self) -> None:
         self._file.close()
 
-    def check(self, copy: BinaryIO | None = None) -> None:
+    def verify(self, destination: BinaryIO | None = None) -> None:
         """Verify the database's size and checksum, copying it to `destination` if given. Raises StoreError."""
         digest = hashlib.sha256()
         size = 0
@@ -99,8 +99,8 @@ class BackupFile:
             while content is not None and (chunk := content.read(READ_BYTES)):
                 digest.update(chunk)
                 size += len(chunk)
-                if copy is not None:
-                    copy.write(chunk)
+                if destination is not None:
+                    destination.write(chunk)
         except KeyError:
             pass  # The database is missing, which the size check reports.
         except (tarfile.TarError, EOFError) as error:

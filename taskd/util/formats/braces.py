@@ -53,26 +53,26 @@ def expand(text: str, budget: ExpansionBudget | None = None) -> list[str]:
     open_lists: list[list[int]] = []  # for each open list, the positions in `parts` of its brace and commas
     for token in _TOKEN.finditer(text):
         budget.spend_token()
-        place = len(parts)
+        position = len(parts)
         parts.append([token["quoted"] or token[0]])
         if token["ends"]:
-            parts[place] = _expand_range(token["ends"], abs(int(token["step"] or 1)) or 1, budget)
+            parts[position] = _expand_range(token["ends"], abs(int(token["step"] or 1)) or 1, budget)
         elif token[0] == "{":
-            open_lists.append([place])
+            open_lists.append([position])
         elif token[0] == "," and open_lists:
-            open_lists[-1].append(place)
+            open_lists[-1].append(position)
         elif token[0] == "}" and open_lists:
             opening, *commas = open_lists.pop()
             if commas:  # As in bash, braces without a comma are literal.
-                bounds = pairwise([opening, *commas, place])
+                bounds = pairwise([opening, *commas, position])
                 items = (_combinations(parts[start + 1 : end], budget) for start, end in bounds)
                 parts[opening:] = [list(chain.from_iterable(items))]
     return _combinations(parts, budget)
 
 
-def _expand_range(ends: str, step: int, budget: ExpansionBudget) -> list[str]:
+def _expand_range(endpoints: str, step: int, budget: ExpansionBudget) -> list[str]:
     """Expand a range such as "1..3", "c..a" or "01..10". A leading zero pads all numbers to the same width."""
-    texts = ends.split("..")
+    texts = endpoints.split("..")
     has_letters = texts[0].isalpha()
     first, last = (ord(text) if has_letters else int(text) for text in texts)
     numbers = range(first, last + 1, step) if first <= last else range(first, last - 1, -step)

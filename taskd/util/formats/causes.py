@@ -9,7 +9,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-from taskd.util.formats.placeholders import NUMBER, PARTS, part_of
+from taskd.util.formats.placeholders import INDEX_KEY, PARTS, path_component
 
 VALUE_CHARS_MAX = 200  # A command's error message is never longer.
 COMPARED_MAX = 10  # Each message is compared with this many of the most frequent causes.
@@ -21,7 +21,7 @@ _PADDING = re.compile(r"(?<![0-9.])0+(?=[0-9])")  # A program may write the valu
 _PLACEHOLDER = re.compile(r"\{[#\w.]+\}")
 
 
-def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, str]:
+def placeholder_values(parameters: Mapping[str, str], index: int | None) -> dict[str, str]:
     """Map placeholders to the array task's values that its error message may contain.
 
     For example, video=a.mp4 gives "a.mp4" for "{video}" and "a" for "{video.stem}".
@@ -29,10 +29,10 @@ def own_values(parameters: Mapping[str, str], number: int | None) -> dict[str, s
     values = {}
     for name, value in parameters.items():
         values[f"{{{name}}}"] = value
-        values |= {f"{{{name}.{part}}}": part_of(value, part) for part in PARTS}
-        values[f"{{{name}.base}}"] = part_of(value, "name").partition(".")[0]  # S1 for S1.fastq.gz
-    if number is not None:
-        values[f"{{{NUMBER}}}"] = str(number)
+        values |= {f"{{{name}.{part}}}": path_component(value, part) for part in PARTS}
+        values[f"{{{name}.base}}"] = path_component(value, "name").partition(".")[0]  # S1 for S1.fastq.gz
+    if index is not None:
+        values[f"{{{INDEX_KEY}}}"] = str(index)
     return {placeholder: value for placeholder, value in values.items() if len(value) <= VALUE_CHARS_MAX}
 
 
@@ -42,38 +42,40 @@ def causes_of(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
     Each failure is a message and its task's `placeholder_values`. If all messages of a cause are equal, the cause is
     that message.
     """
-    templates = [_template(message, values) for message, values in failures]
+    templates = [_to_template(message, values) for message, values in failures]
     # A value can appear in a message by coincidence, like seed=2 in "Errno 2". A frequent template that also matches is
     # therefore preferred to the message's own.
-    votes = Counter(templates) | Counter(_masked(message) for message, _ in failures)
+    votes = Counter(templates) | Counter(_mask_incidental_numbers(message) for message, _ in failures)
     frequent = [template for template, _ in votes.most_common(COMPARED_MAX)]
     messages = defaultdict[str, set[str]](set)
-    for place, (message, values) in enumerate(failures):
-        templates[place] = next((it for it in frequent if _fits(it, message, values)), templates[place])
-        messages[templates[place]].add(message)
+    for position, (message, values) in enumerate(failures):
+        templates[position] = next(
+            (it for it in frequent if _matches_template(it, message, values)), templates[position]
+        )
+        messages[templates[position]].add(message)
     return [template if len(messages[template]) > 1 else min(messages[template]) for template in templates]
 
 
-def _template(message: str, values: Mapping[str, str]) -> str:
+def _to_template(message: str, values: Mapping[str, str]) -> str:
     """Replace the task's values in a message with their placeholders, longest value first."""
-    marked = _marked(message)
+    delimited = _delimit_tokens(message)
     for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):
         if value.strip("./ ") and value in message:
-            marked = marked.replace(_marked(value), placeholder)
-    return _masked(marked.replace("\0", ""))
+            delimited = delimited.replace(_delimit_tokens(value), placeholder)
+    return _mask_incidental_numbers(delimited.replace("\0", ""))
 
 
-def _marked(text: str) -> str:
+def _delimit_tokens(text: str) -> str:
     """Put a delimiter around each word and number, so that "1" does not match within "12"."""
     return "\0" + "\0\0".join(_TOKEN.findall(_PADDING.sub("", text))) + "\0"
 
 
-def _fits(template: str, message: str, values: Mapping[str, str]) -> bool:
+def _matches_template(template: str, message: str, values: Mapping[str, str]) -> bool:
     """Whether the template, filled with these values, gives this message, apart from incidental numbers."""
     filled = _PLACEHOLDER.sub(lambda found: values.get(found[0], found[0]), template)
-    return _masked(filled) == _masked(message)
+    return _mask_incidental_numbers(filled) == _mask_incidental_numbers(message)
 
 
-def _masked(text: str) -> str:
+def _mask_incidental_numbers(text: str) -> str:
     """Strip leading zeros, and replace numbers that differ in each run, such as times and addresses, with "…"."""
     return _INCIDENTAL.sub("…", _PADDING.sub("", text))

@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 # Shortcuts that other cron programs accept, and the pattern to write in taskd instead.
-INSTEAD = {
+SHORTCUT_PATTERNS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@weekly": "0 0 * * sun",
@@ -26,27 +26,27 @@ _VALUE_COUNTS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "days of 
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
 
-def next_after(pattern: str, zone: str, moment_utc: float) -> float | None:
+def next_after(pattern: str, zone: str, after_utc: float) -> float | None:
     """Return the first matching time after `after_utc`, both in UTC seconds.
 
     A time of day that a clock change skips moves to the end of the gap. A time that occurs twice matches only the first
     time. Returns None if no time matches, or if this version does not understand the pattern or the zone.
     """
     try:
-        return find_next(pattern, zone, moment_utc)
+        return find_next(pattern, zone, after_utc)
     except ValueError:
         return None
 
 
-def find_next(pattern: str, zone: str, moment_utc: float) -> float:
+def find_next(pattern: str, zone: str, after_utc: float) -> float:
     """Return the first time after `after_utc` that matches a cron pattern in this time zone, in UTC seconds.
 
     Raises ValueError if the pattern or the zone is invalid, or if no time matches.
     """
-    start = datetime.fromtimestamp(moment_utc, find_zone(zone))
+    start = datetime.fromtimestamp(after_utc, find_zone(zone))
     fields = pattern.split()
-    if pattern in INSTEAD:
-        raise ValueError(f"write '{INSTEAD[pattern]}' instead of {pattern}")
+    if pattern in SHORTCUT_PATTERNS:
+        raise ValueError(f"write '{SHORTCUT_PATTERNS[pattern]}' instead of {pattern}")
     if len(fields) != 5:
         reasons = {1: " (put the whole pattern in quotes)", 6: " (there is no field for seconds)"}
         reason = "" if pattern.startswith("@") else reasons.get(len(fields), "")
@@ -56,8 +56,8 @@ def find_next(pattern: str, zone: str, moment_utc: float) -> float:
     else:
         fields[0] = fields[0].replace("*", "0-59")  # A star in the minutes would also make cronsim use elapsed time.
     try:
-        moments = (found.timestamp() for found in CronSim(" ".join(fields), start))
-        return next(found_utc for found_utc in moments if found_utc > moment_utc)
+        timestamps = (occurrence.timestamp() for occurrence in CronSim(" ".join(fields), start))
+        return next(occurrence_utc for occurrence_utc in timestamps if occurrence_utc > after_utc)
     except (CronSimError, StopIteration) as error:
         problem = str(error).lower() or "that date never occurs"
         raise ValueError(f"{pattern!r} matches no time ({problem}). Example: {EXAMPLE}") from None
@@ -80,8 +80,10 @@ def find_zone(name: str) -> ZoneInfo:
     data = files("tzdata")
     zones = data.joinpath("zones").read_text().split()
     if name not in zones:
-        ending = f"/{name}".lower().replace(" ", "_")
-        near = [f"Did you mean {zone}?" for zone in zones if f"/{zone}".lower().endswith(ending)]
-        raise ValueError(f"{name!r} is not a time zone. {near[0] if near else 'Examples: Europe/Berlin, UTC'}")
+        suffix = f"/{name}".lower().replace(" ", "_")
+        suggestions = [f"Did you mean {zone}?" for zone in zones if f"/{zone}".lower().endswith(suffix)]
+        raise ValueError(
+            f"{name!r} is not a time zone. {suggestions[0] if suggestions else 'Examples: Europe/Berlin, UTC'}"
+        )
     with data.joinpath("zoneinfo", *name.split("/")).open("rb") as file:
         return ZoneInfo.from_file(file, key=name)

@@ -43,22 +43,22 @@ def to_json(value: Any, name: str, *, is_result: bool = False) -> bytes:
         raise ValueError(
             f"{error.object!r:.100} is not valid Unicode; send it as bytes, for a file name with os.fsencode()"
         ) from None
-    _refuse_equal_keys(text)
+    _reject_duplicate_keys(text)
     if b"null" in text:  # msgspec writes NaN and infinity as null. Only such text needs the slow search.
-        plain = msgspec.to_builtins(value, enc_hook=encoder.enc_hook, builtin_types=(msgspec.Raw,))
-        _refuse_non_finite(plain, name)
+        builtin_value = msgspec.to_builtins(value, enc_hook=encoder.enc_hook, builtin_types=(msgspec.Raw,))
+        _reject_non_finite(builtin_value, name)
     return text
 
 
-def class_name(kind: type) -> str:
+def class_name(cls: type) -> str:
     """Return a class's name, qualified with its module unless it is built in."""
-    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+    return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
 # -- Lossy values ------------------------------------------------------------------------------------------------------
 
 
-def _refuse_equal_keys(text: bytes) -> None:
+def _reject_duplicate_keys(text: bytes) -> None:
     """Raise ValueError if an object in this JSON text has the same key twice.
 
     Keys such as 1 and "1", or Path("a") and "a", serialize to the same string, and a parser keeps only one of them.
@@ -67,10 +67,10 @@ def _refuse_equal_keys(text: bytes) -> None:
         return
     # Decoding drops repeated keys, so the slow search is needed only if the text gets shorter.
     if len(msgspec.json.encode(msgspec.json.decode(text))) < len(text):
-        json.loads(text, object_pairs_hook=_refuse_repeated_key)
+        json.loads(text, object_pairs_hook=_reject_duplicate_pairs)
 
 
-def _refuse_repeated_key(pairs: list[tuple[str, Any]]) -> None:
+def _reject_duplicate_pairs(pairs: list[tuple[str, Any]]) -> None:
     seen = set()
     for key, _ in pairs:
         if key in seen:
@@ -78,7 +78,7 @@ def _refuse_repeated_key(pairs: list[tuple[str, Any]]) -> None:
         seen.add(key)
 
 
-def _refuse_non_finite(value: Any, name: str) -> None:
+def _reject_non_finite(value: Any, name: str) -> None:
     if problem := _first_non_finite(value):
         raise ValueError(f"{name}{problem}".removeprefix("."))
 
@@ -141,7 +141,7 @@ def _object_to_encodable(value: Any, *, is_result: bool) -> Any:
         return _from_array(value)
     if isinstance(value, Rational):
         return str(value)
-    raise _no_form_error(value)
+    raise _not_serializable_error(value)
 
 
 def _is_array(value: Any) -> bool:
@@ -154,17 +154,17 @@ def _is_array(value: Any) -> bool:
 
 def _from_array(array: Any) -> Any:
     """Convert an array or a scalar of a library such as NumPy to Python lists and numbers. Raises TypeError."""
-    _refuse_numpy_times(getattr(array, "dtype", None))
+    _reject_numpy_times(getattr(array, "dtype", None))
     convert = array.tolist if hasattr(array, "tolist") else array.item
     if not callable(convert):
-        raise _no_form_error(array)
-    plain = convert()
-    if type(plain) is type(array):  # For example numpy.longdouble, which no Python number can hold.
-        raise _no_form_error(array)
-    return plain
+        raise _not_serializable_error(array)
+    builtin_value = convert()
+    if type(builtin_value) is type(array):  # For example numpy.longdouble, which no Python number can hold.
+        raise _not_serializable_error(array)
+    return builtin_value
 
 
-def _refuse_numpy_times(dtype: Any) -> None:
+def _reject_numpy_times(dtype: Any) -> None:
     """Raise TypeError if a NumPy dtype contains times or durations.
 
     `tolist` may turn datetime64 and timedelta64 into bare integers, also in the fields of a structured array.
@@ -172,37 +172,35 @@ def _refuse_numpy_times(dtype: Any) -> None:
     if getattr(dtype, "kind", "") in ("m", "M"):
         raise TypeError(f"NumPy's {dtype} has no JSON form; convert it with .astype(str)")
     for name in getattr(dtype, "names", None) or ():
-        _refuse_numpy_times(dtype[name].base)
+        _reject_numpy_times(dtype[name].base)
 
 
 def _from_model(model: Any, *, is_result: bool) -> Any:
     """Convert a pydantic model to built-in types, after checking that this loses nothing."""
     # In JSON mode, pydantic writes asterisks for a secret, may write None for NaN, and merges keys such as 1 and "1".
-    _refuse_losses(model.model_dump(), type(model).__name__)
+    _reject_lossy_values(model.model_dump(), type(model).__name__)
     return model.model_dump(mode="json", round_trip=not is_result)
 
 
-def _refuse_losses(value: Any, place: str) -> None:
+def _reject_lossy_values(value: Any, path: str) -> None:
     """Raise an error if a dumped model contains what JSON would lose: a secret, NaN, infinity, or colliding keys.
 
     `path` locates the value in the error message.
     """
     if isinstance(value, float):
-        _refuse_non_finite(value, place)
+        _reject_non_finite(value, path)
     elif hasattr(value, "get_secret_value"):
-        raise TypeError(
-            f"{place} is a secret, which would arrive as asterisks; use the task's `secrets`, or plain text"
-        )
+        raise TypeError(f"{path} is a secret, which would arrive as asterisks; use the task's `secrets`, or plain text")
     elif isinstance(value, dict):
-        _refuse_repeated_key([(str(key), item) for key, item in value.items()])
+        _reject_duplicate_pairs([(str(key), item) for key, item in value.items()])
         for key, item in value.items():
-            _refuse_losses(item, f"{place}.{key}")
+            _reject_lossy_values(item, f"{path}.{key}")
     elif isinstance(value, list | tuple | Set | deque):
         for index, item in enumerate(value):
-            _refuse_losses(item, f"{place}[{index}]")
+            _reject_lossy_values(item, f"{path}[{index}]")
 
 
-def _no_form_error(value: Any) -> TypeError:
+def _not_serializable_error(value: Any) -> TypeError:
     if hasattr(value, "to_dict"):
         advice = "convert it with .to_dict()"
     elif hasattr(value, "__await__"):

@@ -13,7 +13,7 @@ PRIORITY_MAX = 1_000_000
 RETRIES_MAX = 10_000
 DURATION_S_MAX = 10 * 366 * 86_400  # Ten years. Longer values are typos.
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
-MOMENT_MAX = 1e11
+TIMESTAMP_MAX = 1e11
 AMOUNT_MAX = 1_000_000  # of a resource
 LIMIT_MAX = 1_000_000  # The highest allowed value for a concurrency limit.
 DEPENDENCIES_MAX = 1000
@@ -24,7 +24,7 @@ ARCHIVE_NAME_PATTERN = "[0-9a-f]{64}"  # SHA-256
 
 # -- Arrays ------------------------------------------------------------------------------------------------------------
 
-ENTRIES_MAX = 1_000_000
+ARRAY_TASKS_MAX = 1_000_000
 ITEMS_BYTES_MAX = 8 << 20  # The compressed items of one array.
 ARRAY_CONCURRENCY_MAX = 10_000
 KEPT_PER_WORKER_MAX = 10_000  # A worker keeps this many directories of finished commands, and as many long outputs.
@@ -33,7 +33,7 @@ KEPT_PER_WORKER_MAX = 10_000  # A worker keeps this many directories of finished
 
 BUILT_IN_TYPES = ("command", "http", "notify", "python")  # Handlers and services cannot have these types.
 HANDLER_ENTRY_POINTS = "taskd.handlers"  # the entry point group through which installed packages provide handlers
-PROCESSOR_PATTERN = "[a-z0-9_]{1,20}"  # as `uname -m` prints it
+ARCHITECTURE_PATTERN = "[a-z0-9_]{1,20}"  # as `uname -m` prints it
 
 SERVICES_MAX = 256  # Per worker, counted separately for its settings and its registrations.
 SERVICE_TYPES_MAX = 1000  # Per service, and across all registrations on one worker.

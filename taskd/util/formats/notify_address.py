@@ -30,7 +30,7 @@ SCHEMES = {
 }
 _ALL_SCHEMES = sorted({scheme for schemes in SCHEMES.values() for scheme in schemes})
 _WEBHOOKS = ("custom_json", "custom_form")
-_OPTIONS_OF_ANY_URL = ("user", "pass", "password", "port")
+_COMMON_URL_OPTIONS = ("user", "pass", "password", "port")
 _FILE_OPTION = re.compile(r"[?&;][\s+]*(template|attach|pgp|wkd)", re.IGNORECASE)
 
 
@@ -47,7 +47,7 @@ def check_form(address: str) -> None:
         raise ValueError(f"the option `{option[1].lower()}` is not allowed in the address, because it reads files")
 
 
-def service_of(address: str) -> NotifyBase:
+def load_notify_service(address: str) -> NotifyBase:
     """Return the Apprise plugin for this address. Loading Apprise takes about a second. Raises ValueError."""
     check_form(address)
     import apprise  # noqa: PLC0415  # Daemons call only `check_form`.
@@ -59,7 +59,7 @@ def service_of(address: str) -> NotifyBase:
     plugin = type(service).__module__.removeprefix("apprise.plugins.").partition(".")[0]
     if service is not None and scheme in SCHEMES.get(plugin, ()):
         if plugin in _WEBHOOKS:
-            _refuse_dropped_parameters(address, service)
+            _reject_dropped_parameters(address, service)
         return service
     if scheme == "https":
         raise ValueError(
@@ -68,11 +68,11 @@ def service_of(address: str) -> NotifyBase:
     raise ValueError(f"Apprise cannot use this {scheme}:// address: a part is missing or invalid")
 
 
-def _refuse_dropped_parameters(address: str, service: NotifyBase) -> None:
+def _reject_dropped_parameters(address: str, service: NotifyBase) -> None:
     """Raise ValueError if the URL of a webhook has query parameters that would silently be dropped.
 
     Apprise treats the query as its own options. It forwards only names that start with `-`, `+` or `:`.
     """
     names = re.findall(r"[?&](\w[^=&]*)", "".join(address.partition("?")[1:]))
-    if {name.lower() for name in names} - {*service.template_args, *_OPTIONS_OF_ANY_URL}:
+    if {name.lower() for name in names} - {*service.template_args, *_COMMON_URL_OPTIONS}:
         raise ValueError("your webhook would not get its query: write a minus before each name, as in ?-token=SECRET")

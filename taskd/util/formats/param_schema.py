@@ -19,23 +19,23 @@ from taskd.errors import short_list
 
 SCHEMA_BYTES_MAX = 1 << 16
 DEPTH_MAX = 32
-ROUNDS_MAX = 3  # How many levels of a recursive definition are checked.
+RECURSION_LEVELS_MAX = 3  # How many levels of a recursive definition are checked.
 NODES_MAX = 2000  # Schema nodes visited.
 OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to create.
 VALUES_MAX = 1000  # Values in one enumeration.
 SHOWN_NAMES_MAX = 20  # Valid parameter names listed in the error about an unknown one.
 
-_NOTHING = b"{}"  # The params of a task that has none.
+_EMPTY_PARAMS = b"{}"  # The params of a task that has none.
 _INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
 _INT_MAX = (1 << 63) - 1
 
 # The error messages of msgspec that we reword.
-_PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?([^`]*)`)?", re.DOTALL)
+_ERROR_LOCATION = re.compile(r"(.*?)(?: - at (`key` in )?`\$?([^`]*)`)?", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 
 
-class Checker:
+class ParamsValidator:
     """Validates params against one JSON Schema. An invalid schema accepts everything."""
 
     def __init__(self, schema: bytes) -> None:
@@ -45,10 +45,10 @@ class Checker:
             return
         try:
             root = msgspec.json.decode(schema)
-            builder = _Builder(root)
-            wanted = builder.type_of(root, 0)
-            if wanted is not Any:
-                self._decode = msgspec.json.Decoder(wanted).decode
+            builder = _TypeBuilder(root)
+            msgspec_type = builder.type_of(root, 0)
+            if msgspec_type is not Any:
+                self._decode = msgspec.json.Decoder(msgspec_type).decode
                 self._names = builder.property_names(root)
         except (msgspec.DecodeError, TypeError, ValueError, RecursionError):
             pass  # Invalid JSON, or a union that msgspec does not support.
@@ -61,30 +61,32 @@ class Checker:
         if self._decode is None:
             return None
         try:
-            self._decode(params or _NOTHING)
+            self._decode(params or _EMPTY_PARAMS)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            return wrong_params(error, self._names)
+            return describe_params_error(error, self._names)
         return None
 
 
-def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: str = "params") -> str:
+def describe_params_error(error: Exception, names: tuple[str, ...] | None = None, root_name: str = "params") -> str:
     """Reword a msgspec error about the value `root_name`. `names` are the parameters that the handler accepts."""
     if isinstance(error, RecursionError):
-        return f"{top}: nested too deeply"
+        return f"{root_name}: nested too deeply"
     if not isinstance(error, msgspec.ValidationError):  # The params are not valid JSON.
         # The wording differs between versions of msgspec, and is not always readable.
-        return f"{top}: no valid UTF-8" if "utf-8" in str(error).lower() else f"{top}: {error}"
-    found = _PLACE.fullmatch(str(error))
-    assert found is not None  # The pattern matches any text.
-    what = found[1]
-    place = found[3] or ""
-    if found[2]:
-        place += " (a key)"
-    if missing := _MISSING.fullmatch(what):
-        return f"{top}{place}.{missing[1]}: is missing"
-    if unknown := _UNKNOWN.fullmatch(what):
-        return f"{top}{place}.{unknown[1]}: unknown parameter{_known_names_hint(names) if not place else ''}"
-    return f"{top}{place}: {what[:1].lower()}{what[1:]}"
+        return f"{root_name}: no valid UTF-8" if "utf-8" in str(error).lower() else f"{root_name}: {error}"
+    match = _ERROR_LOCATION.fullmatch(str(error))
+    assert match is not None  # The pattern matches any text.
+    message = match[1]
+    location = match[3] or ""
+    if match[2]:
+        location += " (a key)"
+    if missing := _MISSING.fullmatch(message):
+        return f"{root_name}{location}.{missing[1]}: is missing"
+    if unknown := _UNKNOWN.fullmatch(message):
+        return (
+            f"{root_name}{location}.{unknown[1]}: unknown parameter{_known_names_hint(names) if not location else ''}"
+        )
+    return f"{root_name}{location}: {message[:1].lower()}{message[1:]}"
 
 
 def _known_names_hint(names: tuple[str, ...] | None) -> str:
@@ -105,7 +107,7 @@ _NUMBER_BOUNDS = {
 _DEFINITIONS = "#/$defs/"
 
 
-class _Builder:
+class _TypeBuilder:
     """Builds msgspec types from a JSON Schema."""
 
     def __init__(self, root: Any) -> None:
@@ -118,7 +120,7 @@ class _Builder:
 
     def property_names(self, root: dict[str, Any]) -> tuple[str, ...] | None:
         """Return the names of the top-level params, or None if the schema lists no properties."""
-        schema, _ = self._resolved(root)
+        schema, _ = self._resolve_ref(root)
         properties = schema.get("properties")
         return tuple(properties) if isinstance(properties, dict) else None
 
@@ -127,27 +129,27 @@ class _Builder:
         self._node_count += 1
         if depth > DEPTH_MAX or self._node_count > NODES_MAX or not isinstance(schema, dict):
             return Any
-        schema, name = self._resolved(schema)
+        schema, name = self._resolve_ref(schema)
         if not name:
-            return self._plain_type_of(schema, depth)
-        if self._definitions_in_progress[name] >= ROUNDS_MAX:
+            return self._resolved_type_of(schema, depth)
+        if self._definitions_in_progress[name] >= RECURSION_LEVELS_MAX:
             return Any  # A recursive definition. The worker checks the deeper levels.
         self._definitions_in_progress[name] += 1
         try:
-            return self._plain_type_of(schema, depth)
+            return self._resolved_type_of(schema, depth)
         finally:
             self._definitions_in_progress[name] -= 1
 
-    def _resolved(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    def _resolve_ref(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
         """Resolve `$ref`, returning the schema and its definition name ("" if none). A broken reference gives {}."""
         reference = schema.get("$ref")
         if reference is None:
             return schema, ""
         name = reference.removeprefix(_DEFINITIONS) if isinstance(reference, str) else ""
-        found = self._definitions.get(name)
-        return (found, name) if isinstance(found, dict) and "$ref" not in found else ({}, "")
+        definition = self._definitions.get(name)
+        return (definition, name) if isinstance(definition, dict) and "$ref" not in definition else ({}, "")
 
-    def _plain_type_of(self, schema: dict[str, Any], depth: int) -> Any:
+    def _resolved_type_of(self, schema: dict[str, Any], depth: int) -> Any:
         """Return the type for a schema whose `$ref` is already resolved."""
         for key in ("enum", "const"):
             if key in schema:
@@ -157,7 +159,7 @@ class _Builder:
                 return self._union_type(schema, schema[key], depth)
         kind = schema.get("type")
         if isinstance(kind, list):
-            return self._union_type({}, [{**schema, "type": each} for each in kind], depth)
+            return self._union_type({}, [{**schema, "type": type_name} for type_name in kind], depth)
         match kind:
             case "object":
                 return self._object_type(schema, depth)
@@ -179,9 +181,9 @@ class _Builder:
         For a member of a tagged union, `tag` is the name and the value of the field that identifies it.
         """
         properties = schema.get("properties")
-        others = schema.get("additionalProperties", True)
+        additional = schema.get("additionalProperties", True)
         if not isinstance(properties, dict):
-            value: Any = self.type_of(others, depth + 1)
+            value: Any = self.type_of(additional, depth + 1)
             return _with_bounds(dict[str, value], _length_bounds(schema, "minProperties", "maxProperties"))
         self._object_count += 1
         if self._object_count > OBJECTS_MAX:
@@ -189,19 +191,29 @@ class _Builder:
         required = schema.get("required")
         if not isinstance(required, list):
             required = []
-        needed = {name for name in required if isinstance(name, str)}
+        required_names = {name for name in required if isinstance(name, str)}
         fields: list[Any] = []
         renamed: dict[str, str] = {}
-        for number, (name, part) in enumerate(properties.items()):
+        for index, (name, part) in enumerate(properties.items()):
             if tag is not None and name == tag[0]:
                 continue
-            field = f"f{number}"
-            wanted = self.type_of(part, depth + 1)
+            field = f"f{index}"
+            msgspec_type = self.type_of(part, depth + 1)
             renamed[field] = name
-            fields.append((field, wanted) if name in needed else (field, Union[wanted, UnsetType], UNSET))  # noqa: UP007  # `|` takes no Literal with None
+            if name in required_names:
+                fields.append((field, msgspec_type))
+            else:
+                optional: Any = Union[msgspec_type, UnsetType]  # noqa: UP007 - `|` rejects a Literal with None
+                fields.append((field, optional, UNSET))
         tagging: dict[str, Any] = {"tag_field": tag[0], "tag": tag[1]} if tag is not None else {}
         return msgspec.defstruct(
-            "Params", fields, rename=renamed, forbid_unknown_fields=others is False, kw_only=True, gc=False, **tagging
+            "Params",
+            fields,
+            rename=renamed,
+            forbid_unknown_fields=additional is False,
+            kw_only=True,
+            gc=False,
+            **tagging,
         )
 
     # -- Arrays --------------------------------------------------------------------------------------------------------
@@ -230,12 +242,12 @@ class _Builder:
         kinds = tagged if tagged is not None else [self.type_of(part, depth + 1) for part in parts]
         if Any in kinds:
             return Any
-        wanted: Any = Union[tuple(kinds)]  # noqa: UP007 # built at run time
-        if _is_decodable(wanted):
-            return wanted
+        msgspec_type: Any = Union[tuple(kinds)]  # noqa: UP007 # built at run time
+        if _is_decodable(msgspec_type):
+            return msgspec_type
         # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
-        wanted = Union[tuple(map(_widened, kinds))]  # noqa: UP007
-        return wanted if _is_decodable(wanted) else Any
+        msgspec_type = Union[tuple(map(_widen, kinds))]  # noqa: UP007
+        return msgspec_type if _is_decodable(msgspec_type) else Any
 
     def _tagged_alternatives(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
         """Return the members of a tagged (discriminated) union, or None for other unions."""
@@ -245,11 +257,11 @@ class _Builder:
             return None
         kinds: list[Any] = []
         for part in parts:
-            found, name = self._resolved(part) if isinstance(part, dict) else ({}, "")
-            tag = _tag_of(found, field)
+            resolved, name = self._resolve_ref(part) if isinstance(part, dict) else ({}, "")
+            tag = _tag_of(resolved, field)
             if tag is None or self._definitions_in_progress[name]:
                 return None
-            kinds.append(self._object_type(found, depth + 1, tag=(field, tag)))
+            kinds.append(self._object_type(resolved, depth + 1, tag=(field, tag)))
         return kinds
 
 
@@ -278,7 +290,7 @@ def _fits_literal(value: Any) -> bool:
     return value is None or type(value) is str or _is_int64(value)
 
 
-def _widened(kind: Any) -> Any:
+def _widen(kind: Any) -> Any:
     """Return the base JSON type of `kind`, without its constraints."""
     try:
         example = msgspec.json.schema(kind)
@@ -303,18 +315,18 @@ def _with_bounds(kind: Any, bounds: dict[str, Any]) -> Any:
 
 def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
     """Convert a number schema's bounds to `msgspec.Meta` arguments, omitting those that it cannot check."""
-    is_whole = schema["type"] == "integer"
+    is_integer = schema["type"] == "integer"
     bounds: dict[str, Any] = {}
     for key, meta_key in _NUMBER_BOUNDS.items():
         bound = schema.get(key)
-        if _is_int64(bound) or (type(bound) is float and not is_whole):
+        if _is_int64(bound) or (type(bound) is float and not is_integer):
             bounds[meta_key] = bound
     # msgspec accepts only one lower and one upper bound, and `multiple_of` must be positive.
     if "ge" in bounds:
         bounds.pop("gt", None)
     if "le" in bounds:
         bounds.pop("lt", None)
-    if bounds.get("multiple_of", 1) <= 0 or not is_whole:
+    if bounds.get("multiple_of", 1) <= 0 or not is_integer:
         bounds.pop("multiple_of", None)
     return bounds
 

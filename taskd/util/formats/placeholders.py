@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterable, Mapping
 
 NAME_PATTERN = "[A-Za-z_][A-Za-z0-9_.]{0,63}"  # Dots are for nested settings, such as Hydra's optim.lr.
 NAMES_MAX = 64
-NUMBER = "#"
+INDEX_KEY = "#"
 PARTS = ("stem", "name", "dir")
 _PART = rf"\.(?:{'|'.join(PARTS)})"
 # Matches the placeholders of an array without named parameters.
 ITEM_BRACES = re.compile(rf"\{{\{{(?:#|{_PART})?\}}\}}|\{{\}}|(?<!\$)\{{(?:#|{_PART})\}}")
-_SPECIAL_IN_PATTERN = re.compile(r"[*?[{,}]")
+_GLOB_SPECIAL_CHARS = re.compile(r"[*?[{,}]")
 
 
 class Placeholders:
@@ -25,16 +25,16 @@ class Placeholders:
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = tuple(names)
-        key = "|".join([NUMBER, *(f"{re.escape(name)}(?:{_PART})?" for name in self._names)])
+        key = "|".join([INDEX_KEY, *(f"{re.escape(name)}(?:{_PART})?" for name in self._names)])
         self._pattern = re.compile(rf"\{{(?P<literal>\{{(?:{key})\}})\}}|(?<!\$)\{{(?P<key>{key})\}}")
 
     def names_in(self, text: str) -> list[str]:
         """Return the parameter name of each placeholder in `text`, excluding `{#}`."""
         names = []
-        for found in self._pattern.finditer(text):
-            key = found["key"]
-            if key and key != NUMBER:
-                name, _ = self._name_and_part(key)
+        for match in self._pattern.finditer(text):
+            key = match["key"]
+            if key and key != INDEX_KEY:
+                name, _ = self._split_key(key)
                 names.append(name)
         return names
 
@@ -42,20 +42,20 @@ class Placeholders:
         """Return the number of substitutions that `fill` would make in `text`."""
         return len(self._pattern.findall(text))
 
-    def fill(self, text: str, values: Mapping[str, str], number: int, convert: Callable[[str], str] = str) -> str:
+    def fill(self, text: str, values: Mapping[str, str], index: int, convert: Callable[[str], str] = str) -> str:
         """Expand `text` for one array task. Values are passed through `convert` and are not expanded recursively."""
 
-        def replacement(found: re.Match[str]) -> str:
-            if found["literal"]:
-                return found["literal"]
-            if found["key"] == NUMBER:
-                return str(number)
-            name, part = self._name_and_part(found["key"])
-            return convert(_part_at(found.start(), values[name], part))
+        def replacement(match: re.Match[str]) -> str:
+            if match["literal"]:
+                return match["literal"]
+            if match["key"] == INDEX_KEY:
+                return str(index)
+            name, part = self._split_key(match["key"])
+            return convert(_component_for_argument(match.start(), values[name], part))
 
         return self._pattern.sub(replacement, text) if "{" in text else text
 
-    def _name_and_part(self, key: str) -> tuple[str, str]:
+    def _split_key(self, key: str) -> tuple[str, str]:
         """Split a key such as "video.stem" into a parameter name and a path component, which may be empty.
 
         A parameter that is itself named "model.name" is not split.
@@ -66,12 +66,12 @@ class Placeholders:
         return name, part
 
 
-def variable_of(name: str) -> str:
+def shell_variable_name(name: str) -> str:
     """Return the name of the shell variable that holds a parameter's value."""
     return name.replace(".", "_")
 
 
-def part_of(path: str, part: str) -> str:
+def path_component(path: str, part: str) -> str:
     """Return the "dir", "name" or "stem" of a path, or the whole path if `part` is empty."""
     if not part:
         return path
@@ -84,36 +84,36 @@ def part_of(path: str, part: str) -> str:
     return stem or name  # "Makefile" and ".bashrc" have no extension.
 
 
-def _part_at(position: int, path: str, part: str) -> str:
+def _component_for_argument(position: int, path: str, part: str) -> str:
     """Return a path component to insert at `position` in a command-line argument.
 
     At the start of the argument, prepend "./" if the component would look like an option, e.g. the stem of "./-rf.png".
     """
-    value = part_of(path, part)
+    value = path_component(path, part)
     is_option = position == 0 and value.startswith("-") and not path.startswith("-")
     return f"./{value}" if is_option else value
 
 
-def fill_item(text: str, number: int, item: str | None) -> str:
+def fill_item(text: str, index: int, item: str | None) -> str:
     """Expand `text` for an array task without named parameters: `{}` is its item and `{#}` is its index.
 
     `{.stem}` and the like select a path component of the item. If `item` is None, `{}` expands to the index, and
     `{.stem}` and `{{.stem}}` are left unchanged.
     """
 
-    def replacement(found: re.Match[str]) -> str:
+    def replacement(match: re.Match[str]) -> str:
         """Expand one placeholder. Doubled braces, as in `{{#}}`, are an escape for literal braces."""
-        key = found[0][1:-1]
+        key = match[0][1:-1]
         if not key:
-            return str(number) if item is None else item
-        if key == NUMBER:
-            return str(number)
+            return str(index) if item is None else item
+        if key == INDEX_KEY:
+            return str(index)
         if key in ("{}", "{#}"):
             return key
         if item is None:
-            return found[0]
+            return match[0]
         is_literal = key.startswith("{")
-        return key if is_literal else _part_at(found.start(), item, key.removeprefix("."))
+        return key if is_literal else _component_for_argument(match.start(), item, key.removeprefix("."))
 
     return ITEM_BRACES.sub(replacement, text) if "{" in text else text
 
@@ -124,11 +124,11 @@ def item_placeholders(text: str) -> list[str]:
     return [placeholder for placeholder in unescaped if placeholder != "{#}"]
 
 
-def as_pattern(value: str) -> str:
+def escape_glob(value: str) -> str:
     """Escape a value so that it matches literally in a `fetch` pattern, even inside braces."""
-    return _SPECIAL_IN_PATTERN.sub(r"[\g<0>]", value)
+    return _GLOB_SPECIAL_CHARS.sub(r"[\g<0>]", value)
 
 
-def parameters_text(values: Mapping[str, str]) -> str:
+def format_parameters(values: Mapping[str, str]) -> str:
     """Format an array task's parameters for listings, e.g. "lr=0.1 seed=2"."""
     return " ".join(f"{name}={value}" for name, value in values.items())

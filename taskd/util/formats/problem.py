@@ -9,10 +9,10 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, structs
 
-from taskd.util.formats.limits import MOMENT_MAX
+from taskd.util.formats.limits import TIMESTAMP_MAX
 
 PROBLEM_CHARS_MAX = 1000
-ProblemWords = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
+ProblemText = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
 
 
 class Problem(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -24,14 +24,14 @@ class Problem(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
     """
 
     kind: Annotated[str, Meta(pattern=r"\A[a-z_]{1,32}\Z")]
-    text: ProblemWords
-    advice: ProblemWords
-    subject: ProblemWords = ""
-    since_utc: Annotated[float, Meta(ge=0, le=MOMENT_MAX)] = 0.0
-    detail: ProblemWords = ""
+    text: ProblemText
+    advice: ProblemText
+    subject: ProblemText = ""
+    since_utc: Annotated[float, Meta(ge=0, le=TIMESTAMP_MAX)] = 0.0
+    detail: ProblemText = ""
     owner: Annotated[str, Meta(max_length=255)] = ""
 
-    def bounded(self) -> Problem:
+    def truncated(self) -> Problem:
         """Return a copy with each text field reduced to a single line within the protocol's length limit."""
         return structs.replace(
             self,

@@ -6,7 +6,7 @@ import json
 import math
 
 
-def standard_json(text: bytes) -> bytes:
+def to_standard_json(text: bytes) -> bytes:
     """Re-encode JSON on one line, replacing non-finite numbers with the strings "NaN", "Infinity" and "-Infinity".
 
     Raises:

@@ -10,16 +10,16 @@ _SIZE = re.compile(rf"({NUMBER})\s*(?:([kmgtp])(i?))?(b?)")
 _PREFIXES = "kmgtp"
 
 
-def size_bytes(text: str) -> int:
+def parse_size_bytes(text: str) -> int:
     """Parse a size such as "4096", "2GiB", "1.5 MiB", "500MB" or "512k" into bytes. Raises ValueError.
 
     KiB, MiB, etc. are powers of 1024; KB, MB, etc. are powers of 1000. A bare k, M or G is a power of 1024, as in
     Slurm, ulimit and systemd. Units are case-insensitive.
     """
-    found = _SIZE.fullmatch(text.strip().lower())
-    if found is None:
+    match = _SIZE.fullmatch(text.strip().lower())
+    if match is None:
         raise ValueError(f"{text!r} is not a size: use a number of bytes, or a value such as 2GiB, 500MB or 512k")
-    number, prefix, binary, unit = found.groups()
+    number, prefix, binary, unit = match.groups()
     base = 1000 if unit and not binary else 1024
     factor = base ** (_PREFIXES.index(prefix) + 1) if prefix else 1
     size: float = float(number) * factor

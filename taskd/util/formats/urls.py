@@ -33,13 +33,13 @@ def is_http_url(url: str) -> bool:
 
     try:
         parts = urlsplit(url)
-        has_server = bool(parts.hostname) and parts.port != 0
+        has_host = bool(parts.hostname) and parts.port != 0
     except ValueError:
         return False
-    return has_server and url.startswith(("http://", "https://")) and url.isprintable() and " " not in url
+    return has_host and url.startswith(("http://", "https://")) and url.isprintable() and " " not in url
 
 
-def public_url(url: str) -> str:
+def redact_http_url(url: str) -> str:
     """Replace the userinfo and query of an HTTP URL with ***, since they often contain secrets."""
     return re.sub(r"(?s)\?.+", "?***", re.sub(r"^([^/]*//)[^/?#]*@", r"\1***@", url))
 
@@ -49,7 +49,7 @@ def without_userinfo(url: str) -> str:
     return re.sub(r"^([^/]*//)[^/?#]*@", r"\1", url)
 
 
-def without_password(text: str) -> str:
+def redact_password(text: str) -> str:
     """Replace the password in a URL with ***. In a malformed URL, hide everything that could be the password."""
     text = re.sub(r"(password\s*=)[^&]*", r"\1***", text, flags=re.IGNORECASE)
     if _WELL_FORMED.match(text):
@@ -57,21 +57,21 @@ def without_password(text: str) -> str:
     return re.sub(r"^((?:[^:]*:/++)?[^:]*:).*@", r"\1***@", text, flags=re.DOTALL)
 
 
-def without_login(text: str) -> str:
+def strip_url_credentials(text: str) -> str:
     """Remove credentials from all URLs in `text`.
 
     HTTP URLs lose their user, password, query and conda channel token. Other URLs lose only their password, because
     they need their user and options, as in `ssh://git@host` or `?sslmode=require`.
     """
 
-    def cleaned(url: re.Match[str]) -> str:
+    def strip_http_credentials(url: re.Match[str]) -> str:
         """Remove "user:password@", the conda token "/t/…" and the query."""
         return re.sub(r"(?<=://)[^/]*@|/t/[^/]+|\?[^#]*", "", url[0])
 
-    def without_passwords(url: re.Match[str]) -> str:
+    def strip_passwords(url: re.Match[str]) -> str:
         """Remove the password after the user name, and the values of password options."""
         rest = re.sub(r"(://[^:/]*):[^/]*@(?!sha256:)", r"\1@", url[0])  # not a container image tag
         return re.sub(r"(?i)([?&;](?:\w*password|pwd)=)[^&;#]*", r"\1", rest)
 
-    text = re.sub(r"""https?://[^\s"'`]+""", cleaned, text)
-    return re.sub(r"""://[^\s"'`]+""", without_passwords, text)
+    text = re.sub(r"""https?://[^\s"'`]+""", strip_http_credentials, text)
+    return re.sub(r"""://[^\s"'`]+""", strip_passwords, text)

@@ -12,26 +12,26 @@ from typing import NamedTuple
 
 from taskd.util.formats.placeholders import NAME_PATTERN
 
-CHOICE = re.compile(f"({NAME_PATTERN})=")  # the start of a selector that picks tasks by parameter
-NEXT_CHOICE = re.compile(f" (?={NAME_PATTERN}=)")
+SELECTOR = re.compile(f"({NAME_PATTERN})=")  # the start of a selector that picks tasks by parameter
+NEXT_SELECTOR = re.compile(f" (?={NAME_PATTERN}=)")
 _NUMBERS = "[0-9]+(?:-[0-9]+)?"
-NUMBER_CHOICE = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the suffix of grid.17 or grid.1-5,9
+INDEX_SELECTOR = re.compile(rf"(?<=.)\.{_NUMBERS}(?:,{_NUMBERS})*\Z")  # the suffix of grid.17 or grid.1-5,9
 
 _QUOTED = re.compile(r""""(?:[^"]|"")*"|'(?:[^']|'')*'""")
 _END_IN_LIST = re.compile(r",|\Z")
-_END_IN_CHOICES = re.compile(rf",|\Z|{NEXT_CHOICE.pattern}")
+_END_IN_SELECTORS = re.compile(rf",|\Z|{NEXT_SELECTOR.pattern}")
 _RANGE = re.compile(r"([0-9]{1,18})-([0-9]{1,18})(?::([1-9][0-9]{0,17}))?")
 _CLOSING = {"(": ")", "[": "]", "{": "}", '"': '"'}
 
 
-class ListedValue(NamedTuple):
+class ListItem(NamedTuple):
     """One item of a comma-separated list."""
 
     text: str
     is_quoted: bool
     numbers: range = range(0)  # for a range such as 1-5 or 0-100:10; empty for other values, such as 2024-01
 
-    def number_text(self, number: int) -> str:
+    def format_number(self, number: int) -> str:
         """Format a member of `numbers`. As in bash, a range such as 01-10 is zero-padded to a fixed width."""
         return str(number).zfill(self.text.index("-") if self.text.startswith("0") else 0)
 
@@ -43,53 +43,53 @@ class ListedValue(NamedTuple):
         return is_number and int(value) in self.numbers
 
 
-def read_values(text: str) -> list[ListedValue]:
+def parse_values(text: str) -> list[ListItem]:
     """Split a comma-separated list into its items. Never fails: an unclosed quote or bracket is taken literally."""
-    return [value for value, _ in _values_from(text, 0, _END_IN_LIST)]
+    return [value for value, _ in _scan_values(text, 0, _END_IN_LIST)]
 
 
-def as_listed(value: str) -> str:
+def quote_list_value(value: str) -> str:
     """Quote a value, if necessary, for use in a comma-separated list."""
-    is_plain = value and read_values(value) == [ListedValue(value, is_quoted=False)]
-    return value if is_plain else "'" + value.replace("'", "''") + "'"
+    is_literal = value and parse_values(value) == [ListItem(value, is_quoted=False)]
+    return value if is_literal else "'" + value.replace("'", "''") + "'"
 
 
-def read_choices(text: str) -> dict[str, list[ListedValue]]:
+def parse_selectors(text: str) -> dict[str, list[ListItem]]:
     """Parse text such as "lr=0.1,0.2 seed=1-3" into values by name. The lists of a repeated name are concatenated."""
-    choices: dict[str, list[ListedValue]] = {}
+    selectors: dict[str, list[ListItem]] = {}
     start = 0
-    while name := CHOICE.match(text, start):
-        for value, end in _values_from(text, name.end(), _END_IN_CHOICES):
-            choices.setdefault(name[1], []).append(value)
+    while name := SELECTOR.match(text, start):
+        for value, end in _scan_values(text, name.end(), _END_IN_SELECTORS):
+            selectors.setdefault(name[1], []).append(value)
             start = end + 1
-    return choices
+    return selectors
 
 
-def _values_from(text: str, start: int, ends: re.Pattern[str]) -> Iterator[tuple[ListedValue, int]]:
+def _scan_values(text: str, start: int, terminator: re.Pattern[str]) -> Iterator[tuple[ListItem, int]]:
     """Yield each item of the list at `start`, with its end position."""
     while True:
         quoted = _QUOTED.match(text, start)
-        if quoted and ends.match(text, quoted.end()):
+        if quoted and terminator.match(text, quoted.end()):
             end = quoted.end()
             quote = text[start]
-            yield ListedValue(quoted[0][1:-1].replace(2 * quote, quote), is_quoted=True), end
+            yield ListItem(quoted[0][1:-1].replace(2 * quote, quote), is_quoted=True), end
         else:
             end = start
-            while not ends.match(text, end):
+            while not terminator.match(text, end):
                 end = _closing_position(text, end) + 1
             item = text[start:end]
-            yield ListedValue(item, is_quoted=False, numbers=_numbers_of(item)), end
+            yield ListItem(item, is_quoted=False, numbers=_parse_range(item)), end
         if not text.startswith(",", end):
             return
         start = end + 1
 
 
-def _numbers_of(item: str) -> range:
+def _parse_range(item: str) -> range:
     """Parse FIRST-LAST or FIRST-LAST:STEP. Return an empty range for any other text."""
-    found = _RANGE.fullmatch(item)
-    if found is None:
+    match = _RANGE.fullmatch(item)
+    if match is None:
         return range(0)
-    first, last, step = found.groups()
+    first, last, step = match.groups()
     return range(int(first), int(last) + 1, int(step or 1))
 
 

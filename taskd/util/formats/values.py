@@ -20,31 +20,31 @@ _UNITS = ("w(?:eeks?)?", "d(?:ays?)?", "h(?:ours?)?", "(?:min(?:ute)?s?|m(?!s))"
 _DURATION = re.compile("".join(rf"(?:({NUMBER})\s*{unit}\s*)?" for unit in _UNITS))
 _DURATION_UNITS_S = (7 * 86400.0, 86400.0, 3600.0, 60.0, 1.0, 0.001)
 _SECONDS = re.compile(NUMBER)
-_DAY_WORD = re.compile(r"(?:(today|tomorrow)(?:\s+|$))?(?:(\d{1,2}):(\d{2})(?::(\d{2}))?)?")
+_DAY_AND_TIME = re.compile(r"(?:(today|tomorrow)(?:\s+|$))?(?:(\d{1,2}):(\d{2})(?::(\d{2}))?)?")
 
 
 # -- Durations ---------------------------------------------------------------------------------------------------------
 
 
-def duration_s(text: str) -> float:
+def parse_duration_s(text: str) -> float:
     """Parse a non-negative duration such as "90", "1h30m", "1.5s", "500ms", "2d 12h" or "1w" into seconds."""
     lowered = text.strip().lower()
     if _SECONDS.fullmatch(lowered):
-        return _checked_at_most(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
-    found = _DURATION.fullmatch(lowered)
-    if not lowered or found is None:
+        return _check_limit(float(lowered), DURATION_S_MAX, text, "a duration", "ten years")
+    match = _DURATION.fullmatch(lowered)
+    if not lowered or match is None:
         raise ValueError(
             f"{text!r} is not a duration: use a number of seconds, or a value such as 1h30m, 2d, 1.5s or 500ms"
         )
-    parts = zip(found.groups(), _DURATION_UNITS_S, strict=True)
+    parts = zip(match.groups(), _DURATION_UNITS_S, strict=True)
     seconds = sum(float(number) * unit_s for number, unit_s in parts if number)
-    return _checked_at_most(seconds, DURATION_S_MAX, text, "a duration", "ten years")
+    return _check_limit(seconds, DURATION_S_MAX, text, "a duration", "ten years")
 
 
-def retry_after_s(text: str, now_utc: float) -> float:
+def parse_retry_after_s(text: str, now_utc: float) -> float:
     """Parse a Retry-After header (RFC 9110, section 10.2.3), either a duration or an HTTP date, into a delay."""
     if not text.endswith(" GMT"):
-        return duration_s(text)
+        return parse_duration_s(text)
     from email.utils import parsedate_to_datetime  # noqa: PLC0415 # Importing it takes 10 ms.
 
     try:
@@ -67,14 +67,14 @@ def format_duration(seconds: float) -> str:
             return f"{sign}{milliseconds}ms"
     if seconds < 9.95:
         return f"{sign}{seconds:.1f}".removesuffix(".0") + "s"
-    whole = round(seconds)
-    if whole >= 86400:
-        whole = round(whole / 3600) * 3600
-    elif whole >= 3600:
-        whole = round(whole / 60) * 60
+    remaining_s = round(seconds)
+    if remaining_s >= 86400:
+        remaining_s = round(remaining_s / 3600) * 3600
+    elif remaining_s >= 3600:
+        remaining_s = round(remaining_s / 60) * 60
     parts = []
     for name, unit_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, whole = divmod(whole, unit_s)
+        count, remaining_s = divmod(remaining_s, unit_s)
         if count:
             parts.append(f"{count}{name}")
     return sign + "".join(parts)
@@ -83,7 +83,7 @@ def format_duration(seconds: float) -> str:
 # -- Times -------------------------------------------------------------------------------------------------------------
 
 
-def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
+def parse_time_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     """Parse a point in time into a Unix timestamp.
 
     Accepts ISO 8601 ("2026-03-01T09:00:00+01:00", "2026-03-01 09:00", "2026-03-01"), "@1767225600" (Unix time), "now",
@@ -95,19 +95,19 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     if lowered == "now":
         return now_utc
     if lowered.startswith("+"):
-        return _checked_at_most(
-            now_utc + duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138"
+        return _check_limit(
+            now_utc + parse_duration_s(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138"
         )
     if lowered.startswith("@"):
         if _SECONDS.fullmatch(lowered[1:]) is None:
             raise ValueError(f"{text!r} is not a point in time: @ must be followed by seconds since 1970")
-        return _checked_at_most(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
-    found = _DAY_WORD.fullmatch(lowered) if lowered else None
+        return _check_limit(float(lowered[1:]), INSTANT_UTC_MAX, text, "a point in time", "the year 5138")
+    match = _DAY_AND_TIME.fullmatch(lowered) if lowered else None
     try:
-        moment = datetime.fromisoformat(stripped) if found is None else _on_day(found, now_utc, zone)
-        if moment.tzinfo is None and zone is not None:
-            moment = moment.replace(tzinfo=zone)
-        seconds = moment.timestamp()
+        timestamp = datetime.fromisoformat(stripped) if match is None else _resolve_day_and_time(match, now_utc, zone)
+        if timestamp.tzinfo is None and zone is not None:
+            timestamp = timestamp.replace(tzinfo=zone)
+        seconds = timestamp.timestamp()
     except (ValueError, OverflowError, OSError):
         raise ValueError(
             f"{text!r} is not a point in time: "
@@ -118,10 +118,10 @@ def instant_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> float:
     return seconds
 
 
-def past_instant_utc(text: str, now_utc: float) -> float:
+def parse_past_time_utc(text: str, now_utc: float) -> float:
     """Parse an age such as "30d", or an ISO 8601 time with a zone, into a Unix timestamp."""
     try:
-        return now_utc - duration_s(text)
+        return now_utc - parse_duration_s(text)
     except ValueError:
         pass  # It may be a date.
     require_zone(text)
@@ -131,65 +131,67 @@ def past_instant_utc(text: str, now_utc: float) -> float:
         raise ValueError(f"{text!r} is not a time: use a value such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
 
 
-def lacks_zone(text: str) -> bool:
+def is_missing_zone(text: str) -> bool:
     """Whether `text` is a date or time of day without a time zone."""
     stripped = text.strip()
     try:
-        return bool(stripped and _DAY_WORD.fullmatch(stripped.lower())) or not datetime.fromisoformat(stripped).tzinfo
+        return (
+            bool(stripped and _DAY_AND_TIME.fullmatch(stripped.lower())) or not datetime.fromisoformat(stripped).tzinfo
+        )
     except ValueError:
         return False
 
 
-def in_local_zone(text: str, now_utc: float) -> str:
+def with_local_zone(text: str, now_utc: float) -> str:
     """Convert a time without a zone to ISO 8601 with the local offset. Return other or invalid text unchanged."""
-    if not lacks_zone(text):
+    if not is_missing_zone(text):
         return text
     try:
-        return datetime.fromtimestamp(instant_utc(text, now_utc, None), UTC).astimezone().isoformat()
+        return datetime.fromtimestamp(parse_time_utc(text, now_utc, None), UTC).astimezone().isoformat()
     except (ValueError, OverflowError, OSError):
         return text
 
 
 def require_zone(text: str) -> None:
     """Raise ValueError if a time has no zone. The daemon does not know the client's time zone."""
-    if lacks_zone(text):
+    if is_missing_zone(text):
         raise ValueError(f"{text!r} has no time zone: use 2026-03-01T09:00:00+01:00, or append Z for UTC")
 
 
-def _on_day(found: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
+def _resolve_day_and_time(match: re.Match[str], now_utc: float, zone: tzinfo | None) -> datetime:
     """Resolve a match such as "tomorrow 09:00" in `zone`. A time without a day means its next occurrence."""
-    day, *clock = found.groups()
+    day, *clock = match.groups()
     now = datetime.fromtimestamp(now_utc, zone).replace(tzinfo=None)
     hour, minute, second = (int(part or 0) for part in clock)
-    moment = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
-    is_next_day = day == "tomorrow" or (day is None and moment <= now)
-    return moment + timedelta(days=1) if is_next_day else moment
+    timestamp = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+    is_next_day = day == "tomorrow" or (day is None and timestamp <= now)
+    return timestamp + timedelta(days=1) if is_next_day else timestamp
 
 
 def format_instant(seconds: float, zone: tzinfo | None = UTC) -> str:
     """Format a timestamp as ISO 8601, e.g. "2026-03-01T09:00:00Z". A `zone` of None means local time."""
-    moment = datetime.fromtimestamp(math.floor(seconds), UTC)
+    timestamp = datetime.fromtimestamp(math.floor(seconds), UTC)
     if zone is UTC:
-        return moment.strftime("%Y-%m-%dT%H:%M:%SZ")
-    return moment.astimezone(zone).isoformat()
+        return timestamp.strftime("%Y-%m-%dT%H:%M:%SZ")
+    return timestamp.astimezone(zone).isoformat()
 
 
-def _checked_at_most(amount: float, bound: float, text: str, what: str, bound_text: str) -> float:
+def _check_limit(amount: float, limit: float, text: str, description: str, limit_text: str) -> float:
     """Return `amount`, which was parsed from `text`, or raise ValueError if it exceeds `limit`."""
-    if amount > bound:
-        raise ValueError(f"{text!r} is too large for {what}: at most {bound_text}")
+    if amount > limit:
+        raise ValueError(f"{text!r} is too large for {description}: at most {limit_text}")
     return amount
 
 
 _RATE_PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def rate_per_s(text: str) -> float:
+def parse_rate_per_s(text: str) -> float:
     """Parse a rate such as "10/s", "30/m", "100/h" or "500/d" into events per second."""
-    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?/ ?(s|sec|second|m|min|minute|h|hour|d|day)", text.strip())
+    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?/ ?(s|sec|second|m|min|minute|h|hour|d|day)", text.strip())
     rate = 0.0
-    if found:
-        count, unit = found.groups()
+    if match:
+        count, unit = match.groups()
         rate = float(count) / _RATE_PERIODS_S[unit[0]]
     if not 1 / 86400 <= rate <= 1000:
         raise ValueError(f"{text!r} is not a rate from 1/d to 1000/s: use a value such as 10/s, 30/m or 100/h")

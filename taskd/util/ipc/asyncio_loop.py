@@ -22,6 +22,6 @@ class AsyncioWatcher:
         else:
             self._loop.remove_writer(descriptor)
 
-    def forget(self, descriptor: int) -> None:
+    def unwatch(self, descriptor: int) -> None:
         self._loop.remove_reader(descriptor)
         self._loop.remove_writer(descriptor)

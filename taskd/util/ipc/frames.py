@@ -14,11 +14,11 @@ import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-HEAD_BYTES = 4  # Each frame starts with a big-endian length prefix of this size.
+HEADER_BYTES = 4  # Each frame starts with a big-endian length prefix of this size.
 FRAME_BYTES_MAX = 16 << 20
 READ_BYTES = 96 << 10  # At 128 KiB and above, libc would mmap a new buffer for every read.
 _SEND_BYTES = 256 << 10  # Frames are coalesced up to this size.
-_DESCRIPTORS_AT_ONCE = 128
+_DESCRIPTORS_PER_READ_MAX = 128
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -48,7 +48,7 @@ class FrameStream:
         return uid
 
     @property
-    def is_behind(self) -> bool:
+    def has_unsent_data(self) -> bool:
         return bool(self._unsent)
 
     @property
@@ -60,7 +60,7 @@ class FrameStream:
         if self._socket.fileno() < 0:
             close_all(descriptors)
             return
-        self._unsent.append((framed(body), descriptors))
+        self._unsent.append((encode_frame(body), descriptors))
 
     def flush(self) -> None:
         """Send as much as possible without blocking. Raises OSError if the peer is gone."""
@@ -68,7 +68,7 @@ class FrameStream:
         while unsent:
             data, descriptors = unsent.popleft()
             if unsent and not descriptors:
-                data = self._joined_with_next(data)
+                data = self._coalesce_queued_frames(data)
             try:
                 if descriptors:
                     sent = socket.send_fds(self._socket, [data], list(descriptors))
@@ -84,7 +84,7 @@ class FrameStream:
             if sent < len(data):
                 unsent.appendleft((memoryview(data)[sent:], ()))
 
-    def _joined_with_next(self, first: bytes | memoryview) -> bytes | memoryview:
+    def _coalesce_queued_frames(self, first: bytes | memoryview) -> bytes | memoryview:
         """Dequeue further frames and append them to `first`, so that one system call sends them all."""
         parts = [first]
         size = len(first)
@@ -104,7 +104,9 @@ class FrameStream:
         """
         try:
             data, ancillary, flags, _ = self._socket.recvmsg(
-                READ_BYTES, socket.CMSG_SPACE(_DESCRIPTORS_AT_ONCE * array.array("i").itemsize), socket.MSG_CMSG_CLOEXEC
+                READ_BYTES,
+                socket.CMSG_SPACE(_DESCRIPTORS_PER_READ_MAX * array.array("i").itemsize),
+                socket.MSG_CMSG_CLOEXEC,
             )
         except BlockingIOError:
             return None
@@ -114,9 +116,9 @@ class FrameStream:
             flags = 0
         for level, kind, content in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                found = array.array("i")
-                found.frombytes(content[: len(content) - len(content) % found.itemsize])
-                self._descriptors.extend(found)
+                descriptors = array.array("i")
+                descriptors.frombytes(content[: len(content) - len(content) % descriptors.itemsize])
+                self._descriptors.extend(descriptors)
         # Out of file descriptors: there is no way to tell which frames lost theirs.
         if flags & socket.MSG_CTRUNC:
             data = b""
@@ -131,7 +133,7 @@ class FrameStream:
             raise ValueError("the expected file descriptors did not arrive")
         return [self._descriptors.popleft() for _ in range(count)]
 
-    def end_sending(self) -> None:
+    def shutdown_write(self) -> None:
         """Shut down the sending direction. The peer can still send."""
         self._socket.shutdown(socket.SHUT_WR)
 
@@ -145,29 +147,29 @@ class FrameStream:
         self._unsent.clear()
 
 
-def framed(body: bytes) -> bytes:
+def encode_frame(body: bytes) -> bytes:
     """Prefix `body` with its length."""
-    return len(body).to_bytes(HEAD_BYTES, "big") + body
+    return len(body).to_bytes(HEADER_BYTES, "big") + body
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
     """Write all of `data` to a blocking descriptor. Raises OSError."""
-    rest = memoryview(data)
-    while rest:
-        rest = rest[os.write(descriptor, rest) :]
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[os.write(descriptor, remaining) :]
 
 
 def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
     """Remove all complete frames from `received`, and return their bodies. Raises EOFError if a frame is too large."""
     frames = []
     start = 0
-    while len(received) - start >= HEAD_BYTES:
-        stop = start + HEAD_BYTES + int.from_bytes(received[start : start + HEAD_BYTES], "big")
+    while len(received) - start >= HEADER_BYTES:
+        stop = start + HEADER_BYTES + int.from_bytes(received[start : start + HEADER_BYTES], "big")
         if stop - start > bytes_max:
             raise EOFError(f"a frame of {stop - start} bytes")
         if len(received) < stop:
             break
-        frames.append(bytes(received[start + HEAD_BYTES : stop]))
+        frames.append(bytes(received[start + HEADER_BYTES : stop]))
         start = stop
     del received[:start]
     return frames

@@ -20,18 +20,18 @@ from taskd.util.ipc.frames import FrameStream
 class Timer:
     """A cancelable handle for a scheduled callback."""
 
-    __slots__ = ("call",)
+    __slots__ = ("callback",)
 
-    def __init__(self, call: Callable[[], None]) -> None:
-        self.call: Callable[[], None] | None = call
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self.callback: Callable[[], None] | None = callback
 
     def cancel(self) -> None:
-        self.call = None
+        self.callback = None
 
 
 class _QueuedTimer(msgspec.Struct, order=True):
     due: float
-    number: int  # Tie-breaker that keeps timers with the same deadline in order.
+    sequence: int  # Tie-breaker that keeps timers with the same deadline in order.
     timer: Timer
 
 
@@ -55,29 +55,29 @@ class Loop:
             self._epoll.register(descriptor, events)
         self._watched[descriptor] = on_ready
 
-    def forget(self, descriptor: int) -> None:
+    def unwatch(self, descriptor: int) -> None:
         """Stop watching a descriptor. Call this before closing it, because a forked process may hold a copy."""
         del self._watched[descriptor]
         self._epoll.unregister(descriptor)
 
-    def call_later(self, delay_s: float, call: Callable[[], None]) -> Timer:
-        timer = Timer(call)
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        timer = Timer(callback)
         self._timer_count += 1
         heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timer_count, timer))
         return timer
 
-    def call_soon(self, call: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None]) -> None:
         """Run `callback` at the end of the current loop iteration."""
-        self._ready_callbacks.append(call)
+        self._ready_callbacks.append(callback)
 
-    def on_signal(self, number: int, call: Callable[[], None]) -> None:
+    def on_signal(self, signal_number: int, callback: Callable[[], None]) -> None:
         """Run `callback` from the loop when the signal arrives. Signals may be coalesced."""
         if not self._has_wakeup:
             self._has_wakeup = True
-            wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-            signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
-            self.watch(wakeup, lambda _: _drain_wakeup_pipe(wakeup))
-        signal.signal(number, lambda *_: self.call_soon(call))
+            read_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+            self.watch(read_fd, lambda _: _drain_wakeup_pipe(read_fd))
+        signal.signal(signal_number, lambda *_: self.call_soon(callback))
 
     def run(self) -> None:
         """Run the loop until `stop` is called."""
@@ -91,7 +91,7 @@ class Loop:
 
     def _run_once(self) -> None:
         """Wait for an event, then run the descriptor callbacks, the expired timers and the `call_soon` callbacks."""
-        while self._timers and self._timers[0].timer.call is None:  # canceled timer
+        while self._timers and self._timers[0].timer.callback is None:  # canceled timer
             heappop(self._timers)
         if self._ready_callbacks:
             timeout_s = 0.0
@@ -109,22 +109,22 @@ class Loop:
             now = time.monotonic()
             while self._timers and self._timers[0].due <= now:
                 timer = heappop(self._timers).timer
-                if timer.call is not None:
-                    _run_callback(timer.call)
+                if timer.callback is not None:
+                    _run_callback(timer.callback)
 
-        soon = self._ready_callbacks
+        callbacks = self._ready_callbacks
         self._ready_callbacks = []
-        for call in soon:
-            _run_callback(call)
+        for callback in callbacks:
+            _run_callback(callback)
 
 
 def _drain_wakeup_pipe(descriptor: int) -> None:
     os.read(descriptor, 4096)
 
 
-def _run_callback(call: Callable[..., None], *arguments: int) -> None:
+def _run_callback(callback: Callable[..., None], *arguments: int) -> None:
     try:
-        call(*arguments)
+        callback(*arguments)
     except Exception:  # An error while handling one task must not kill all the others.
         traceback.print_exc()
 
@@ -134,9 +134,9 @@ class Watcher(Protocol):
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None: ...
 
-    def forget(self, descriptor: int) -> None: ...
+    def unwatch(self, descriptor: int) -> None: ...
 
-    def call_soon(self, call: Callable[[], None]) -> object: ...
+    def call_soon(self, callback: Callable[[], None]) -> object: ...
 
 
 class FrameChannel:
@@ -147,7 +147,7 @@ class FrameChannel:
         loop: Watcher,
         stream: FrameStream,
         on_frames: Callable[[list[bytes]], None],
-        on_end: Callable[[str], None],
+        on_closed: Callable[[str], None],
     ) -> None:
         """If the peer disconnects or violates the protocol, the channel closes and calls `on_closed` with the
         reason.
@@ -155,8 +155,8 @@ class FrameChannel:
         self.stream = stream
         self._loop = loop
         self._on_frames = on_frames
-        self._on_end = on_end
-        self._will_flush = False
+        self._on_closed = on_closed
+        self._is_flush_scheduled = False
         self.is_full = False  # The socket's send buffer is full.
         loop.watch(stream.fileno(), self._on_ready)
 
@@ -170,7 +170,7 @@ class FrameChannel:
         self.stream.send(body, descriptors)
         self._flush_soon()
 
-    def read_rest(self) -> None:
+    def read_remaining(self) -> None:
         """Read what a process sent before it exited. Never waits for EOF, as its children may hold the socket open."""
         with contextlib.suppress(EOFError):
             while self.stream.fileno() >= 0 and (frames := self.stream.receive()) is not None:
@@ -181,7 +181,7 @@ class FrameChannel:
         if self.stream.fileno() >= 0:
             with contextlib.suppress(OSError):
                 self.stream.flush()
-            self._loop.forget(self.stream.fileno())
+            self._loop.unwatch(self.stream.fileno())
             self.stream.close()
 
     def _on_ready(self, events: int) -> None:
@@ -193,16 +193,16 @@ class FrameChannel:
                     self._on_frames(frames)
             except (EOFError, msgspec.DecodeError) as error:
                 self.close()
-                self._on_end(str(error) or "the connection was closed")
+                self._on_closed(str(error) or "the connection was closed")
 
     def _flush_soon(self) -> None:
-        if not self._will_flush and not self.is_full:
-            self._will_flush = True
+        if not self._is_flush_scheduled and not self.is_full:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Send the queued frames, and watch the socket for writability while any remain."""
-        self._will_flush = False
+        self._is_flush_scheduled = False
         if self.stream.fileno() < 0:
             return
         try:
@@ -211,9 +211,9 @@ class FrameChannel:
             pass  # `receive` will still return the peer's last frames and then report EOF.
         except OSError as error:  # A frame was lost, so the two ends are out of sync.
             self.close()
-            self._on_end(f"cannot send a message: {error.strerror}")
+            self._on_closed(f"cannot send a message: {error.strerror}")
             return
-        if self.is_full != self.stream.is_behind:
-            self.is_full = self.stream.is_behind
+        if self.is_full != self.stream.has_unsent_data:
+            self.is_full = self.stream.has_unsent_data
             events = select.EPOLLIN | (select.EPOLLOUT if self.is_full else 0)
             self._loop.watch(self.stream.fileno(), self._on_ready, events)

@@ -13,7 +13,7 @@ import socket
 import struct
 from typing import Any, Literal
 
-from taskd.errors import message_in
+from taskd.errors import error_message_from_response
 
 CHUNK_BYTES = 64 << 10  # Maximum data per frame.
 BUFFER_BYTES_MAX = 256 << 10  # Stop reading from a source while this much is buffered for its destination.
@@ -21,9 +21,9 @@ FRAME_BYTES_MAX = 1 << 20
 CONNECT_TIMEOUT_S = 2.0
 LOOPBACK = "127.0.0.1"  # The address of both ends of a forwarded port.
 STREAMS_PATH = "/v1/streams/"
-SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: taskd-stream\r\n\r\n"
+UPGRADE_RESPONSE = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: taskd-stream\r\n\r\n"
 TASK_TERMINAL = "task"  # The terminal name of the task's main command.
-FRAME_HEAD = struct.Struct("!BI")  # kind, payload length
+FRAME_HEADER = struct.Struct("!BI")  # kind, payload length
 
 Side = Literal["client", "task"]
 
@@ -41,17 +41,17 @@ class FrameKind(enum.IntEnum):
     EXIT = 8  # The process exited with `exit_code` and all its output was sent.
 
 
-def request_head(stream: str, side: Side, key: str = "") -> bytes:
+def build_stream_request(stream: str, side: Side, key: str = "") -> bytes:
     """Build the HTTP request that opens one end of a stream. `key` is a task key: its user may have no other access."""
     return f"GET {STREAMS_PATH}{stream}/{side} HTTP/1.1\r\nHost: taskd\r\nAuthorization: Bearer {key}\r\n\r\n".encode()
 
 
-def reset_at_close(connection: socket.socket, *, is_wanted: bool) -> None:
+def set_reset_on_close(connection: socket.socket, *, is_enabled: bool) -> None:
     """Set whether closing a TCP connection sends a reset instead of shutting down gracefully.
 
     Forwarded connections are reset unless all data was delivered, so that the peer can detect truncation.
     """
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
 
 
 class StreamEnd:
@@ -66,9 +66,9 @@ class StreamEnd:
     def __init__(self, socket_path: str, request: bytes) -> None:
         self.is_closed = False
         self.has_write_failed = False
-        self.refusal = ""
+        self.rejection = ""
         self._socket = socket.socket(socket.AF_UNIX)
-        self._is_joined = False
+        self._is_upgraded = False
         self._received = bytearray()
         self._unsent = bytearray()
         try:
@@ -86,7 +86,7 @@ class StreamEnd:
     @property
     def wants_to_write(self) -> bool:
         """Whether to call `flush` when the socket becomes writable."""
-        return self._is_joined and bool(self._unsent)
+        return self._is_upgraded and bool(self._unsent)
 
     @property
     def is_full(self) -> bool:
@@ -94,7 +94,7 @@ class StreamEnd:
 
     def send(self, kind: FrameKind, data: bytes = b"") -> None:
         """Queue a frame and send as much as possible without blocking."""
-        self._unsent += FRAME_HEAD.pack(kind, len(data)) + data
+        self._unsent += FRAME_HEADER.pack(kind, len(data)) + data
         self.flush()
 
     def send_json(self, kind: FrameKind, /, **fields: Any) -> None:
@@ -121,40 +121,40 @@ class StreamEnd:
         self._received += data
         if not data:
             self.close()
-        if not self._is_joined:
-            self._read_http_answer()
-        return self._take_frames() if self._is_joined else []
+        if not self._is_upgraded:
+            self._read_http_response()
+        return self._take_frames() if self._is_upgraded else []
 
     def close(self) -> None:
         self.is_closed = True
         self._socket.close()
 
-    def _read_http_answer(self) -> None:
+    def _read_http_response(self) -> None:
         """Handle the file server's HTTP response once complete: switch to frames, or record the rejection and close."""
-        if self._received.startswith(SWITCHED):
-            del self._received[: len(SWITCHED)]
-            self._is_joined = True
+        if self._received.startswith(UPGRADE_RESPONSE):
+            del self._received[: len(UPGRADE_RESPONSE)]
+            self._is_upgraded = True
             self.flush()
         elif self._received.endswith(b"}}") or len(self._received) > CHUNK_BYTES:  # a complete JSON error
             body = self._received.partition(b"\r\n\r\n")[2]
             try:
-                self.refusal = message_in(json.loads(body))
+                self.rejection = error_message_from_response(json.loads(body))
             except (ValueError, LookupError, TypeError):
-                self.refusal = "the response is malformed"
+                self.rejection = "the response is malformed"
             self.close()
 
     def _take_frames(self) -> list[tuple[int, bytes]]:
         """Remove and return the complete frames in the buffer. An oversized frame closes the stream."""
         frames = []
         start = 0
-        while len(self._received) - start >= FRAME_HEAD.size:
-            kind, size = FRAME_HEAD.unpack_from(self._received, start)
-            end = start + FRAME_HEAD.size + size
+        while len(self._received) - start >= FRAME_HEADER.size:
+            kind, size = FRAME_HEADER.unpack_from(self._received, start)
+            end = start + FRAME_HEADER.size + size
             if size > FRAME_BYTES_MAX:
                 self.close()
             if size > FRAME_BYTES_MAX or end > len(self._received):
                 break
-            frames.append((kind, bytes(self._received[start + FRAME_HEAD.size : end])))
+            frames.append((kind, bytes(self._received[start + FRAME_HEADER.size : end])))
             start = end
         del self._received[:start]
         return frames

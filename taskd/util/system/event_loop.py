@@ -9,7 +9,7 @@ from collections.abc import Coroutine
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 _Result = TypeVar("_Result")
 
@@ -33,7 +33,7 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
                 return await super().getaddrinfo(host, port, type=type or socket.SOCK_STREAM, **options)
             # libuv runs only two lookups concurrently, so two hanging lookups would block all the others.
             lookup = partial(socket.getaddrinfo, host, port, type=type, **options)
-            return await asyncio.wrap_future(in_own_thread(lookup))
+            return await asyncio.wrap_future(run_in_new_thread(lookup))
 
     return Loop()
 

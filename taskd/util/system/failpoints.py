@@ -12,15 +12,15 @@ import signal
 VARIABLE = "TASKD_FAILPOINT"
 
 
-class _Trap:
+class _ArmedFailpoint:
     """Counts the hits of one failpoint and kills the process on the selected hit."""
 
-    def __init__(self, wanted: str) -> None:
+    def __init__(self, spec: str) -> None:
         """Parse NAME or NAME:COUNT. Raises ValueError."""
-        self._name, colon, count = wanted.partition(":")
-        self._hits_left = int(count) if colon else 1
-        if not self._name or self._hits_left < 1:
-            raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, with a COUNT of 1 or more, not {wanted!r}")
+        self._name, colon, count = spec.partition(":")
+        self._hits_remaining = int(count) if colon else 1
+        if not self._name or self._hits_remaining < 1:
+            raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, with a COUNT of 1 or more, not {spec!r}")
 
     def hit(self, name: str, *, with_parent: bool = False) -> None:
         """Count a hit of the failpoint `name`. On the selected hit, kill the parent (if requested), then this
@@ -28,8 +28,8 @@ class _Trap:
         """
         if name != self._name:
             return
-        self._hits_left -= 1
-        if self._hits_left:
+        self._hits_remaining -= 1
+        if self._hits_remaining:
             return
         if with_parent and (parent := os.getppid()) > 1:  # PID 1 means that the parent already exited.
             os.kill(parent, signal.SIGKILL)
@@ -41,4 +41,4 @@ def hit(name: str, *, with_parent: bool = False) -> None:
 
 
 if os.environ.get(VARIABLE):
-    hit = _Trap(os.environ[VARIABLE]).hit
+    hit = _ArmedFailpoint(os.environ[VARIABLE]).hit

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-CHECK_S = 2.0
-HUNG_S = 30.0  # A healthy disk under heavy load can take many seconds for one operation.
+CHECK_INTERVAL_S = 2.0
+HANG_TIMEOUT_S = 30.0  # A healthy disk under heavy load can take many seconds for one operation.
 
 
 class HangDetector:
@@ -24,34 +24,34 @@ class HangDetector:
         pid: The process to inspect in /proc. If 0, only responses count as activity.
     """
 
-    def __init__(self, awaited: Callable[[], int | None], on_hung: Callable[[], object], pid: int = 0) -> None:
+    def __init__(self, pending_marker: Callable[[], int | None], on_hung: Callable[[], object], pid: int = 0) -> None:
         self.pid = pid
         self.waited_s = 0.0  # time spent waiting for the pending response, whether or not the process ran
-        self._awaited = awaited
+        self._pending_marker = pending_marker
         self._on_hung = on_hung
-        self._last_awaited: int | None = None
+        self._last_marker: int | None = None
         self._last_switches: int | None = None
         self._inactive_s = 0.0
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(CHECK_S, self._check)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check)
 
     def close(self) -> None:
         self._timer.cancel()
 
     def _check(self) -> None:
         """Track how long the same response has been pending while the process was inactive, and report a hang."""
-        awaited = self._awaited()
-        if awaited is None or awaited != self._last_awaited:
+        marker = self._pending_marker()
+        if marker is None or marker != self._last_marker:
             self.waited_s = 0.0
             self._inactive_s = 0.0
         else:
-            self.waited_s += CHECK_S
-            self._inactive_s = 0.0 if self._has_run() else self._inactive_s + CHECK_S
-        self._last_awaited = awaited
-        if self._inactive_s >= HUNG_S:
+            self.waited_s += CHECK_INTERVAL_S
+            self._inactive_s = 0.0 if self._has_run() else self._inactive_s + CHECK_INTERVAL_S
+        self._last_marker = marker
+        if self._inactive_s >= HANG_TIMEOUT_S:
             self._on_hung()
         else:
-            self._timer = self._loop.call_later(CHECK_S, self._check)
+            self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check)
 
     def _has_run(self) -> bool:
         """Whether the process's main thread is runnable or has woken up since the last call."""
@@ -60,6 +60,6 @@ class HangDetector:
                 status = dict(line.split(b":", 1) for line in file)
         except OSError:
             return False
-        before = self._last_switches
+        previous_switches = self._last_switches
         self._last_switches = int(status.get(b"voluntary_ctxt_switches", 0))
-        return status[b"State"].split()[0] == b"R" or before not in (None, self._last_switches)
+        return status[b"State"].split()[0] == b"R" or previous_switches not in (None, self._last_switches)

@@ -44,7 +44,7 @@ def termination_marker(task_directory: str) -> str:
     return f"{state_directory(task_directory)}/terminated"
 
 
-def send_signal(task_directory: str, target: Target, number: int) -> None:
+def send_signal(task_directory: str, target: Target, signal_number: int) -> None:
     """Signal the processes of `target`, skipping any that have exited."""
     directory = f"{state_directory(task_directory)}/{target}"
     with suppress(OSError):
@@ -53,12 +53,12 @@ def send_signal(task_directory: str, target: Target, number: int) -> None:
                 with suppress(OSError, OverflowError):
                     # A killed srun leaves its file behind, and the PIDs may have been reused.
                     if abs(pid) > 1 and os.getsid(abs(pid)) == os.getsid(0):
-                        os.kill(pid, number)
+                        os.kill(pid, signal_number)
 
 
 def _read_pids(path: str) -> list[int]:
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
-            return [int(word) for word in (file.read(PID_FILE_BYTES_MAX) or b"").split()]
+            return [int(token) for token in (file.read(PID_FILE_BYTES_MAX) or b"").split()]
     except (OSError, ValueError):
         return []

@@ -21,7 +21,7 @@ _CAPABILITY_VERSION_3 = 0x20080522
 _FALLOC_KEEP_SIZE = 1
 _FALLOC_PUNCH_HOLE = 2
 _BLOCK_BYTES = 4096
-_USUAL_GROUPS_MAX = 64
+_INITIAL_GROUPS_CAPACITY = 64
 _PTRACE_DETACH = 17
 _KCMP_VM = 1
 # libc has no wrapper for kcmp(2), and its syscall number depends on the architecture.
@@ -59,7 +59,7 @@ def group_list(user: str, gid: int) -> list[int]:
 
     Unlike `os.getgrouplist`, this releases the GIL while waiting for a directory service such as LDAP.
     """
-    count = ctypes.c_int(_USUAL_GROUPS_MAX)
+    count = ctypes.c_int(_INITIAL_GROUPS_CAPACITY)
     while True:
         groups = (ctypes.c_uint * count.value)()
         if _libc.getgrouplist(os.fsencode(user), ctypes.c_uint(gid), groups, ctypes.byref(count)) >= 0:
@@ -74,7 +74,7 @@ def release_free_memory() -> None:
         _libc.malloc_trim(ctypes.c_size_t(0))
 
 
-def lock_code() -> None:
+def lock_code_pages() -> None:
     """Lock the pages of this executable and its libraries in memory as they are faulted in: see mlock2(2).
 
     Pages beyond RLIMIT_MEMLOCK stay unlocked. This is a no-op with glibc older than 2.27.
@@ -83,14 +83,16 @@ def lock_code() -> None:
         return
     with open("/proc/self/maps", "rb") as maps:
         mappings = [line.split()[:5] for line in maps]
-    programs = {(device, inode) for _, rights, _, device, inode in mappings if b"x" in rights and int(inode)}
+    executable_files = {
+        (device, inode) for _, permissions, _, device, inode in mappings if b"x" in permissions and int(inode)
+    }
     for addresses, _, _, device, inode in mappings:
-        if (device, inode) in programs:
+        if (device, inode) in executable_files:
             start, end = (int(address, 16) for address in addresses.split(b"-"))
             _libc.mlock2(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MLOCK_ONFAULT)
 
 
-def share_memory(pid: int, other_pid: int) -> bool:
+def shares_address_space(pid: int, other_pid: int) -> bool:
     """Whether two processes share an address space, as they do between vfork and exec. False if unknown."""
     return _KCMP is not None and _syscall(_KCMP, pid, other_pid, _KCMP_VM, 0, 0) == 0
 
@@ -100,9 +102,10 @@ def stop_tracing(pid: int, status: int) -> None:
 
     The signal that stopped the child is forwarded, except for the SIGTRAP that tracing raises on each exec.
     """
-    number = os.WSTOPSIG(status)
-    passed_on = 0 if number == signal.SIGTRAP else number
-    _libc.ptrace(_PTRACE_DETACH, pid, None, ctypes.c_void_p(passed_on))  # This fails if the child was just killed.
+    stop_signal = os.WSTOPSIG(status)
+    forwarded_signal = 0 if stop_signal == signal.SIGTRAP else stop_signal
+    # This fails if the child was just killed.
+    _libc.ptrace(_PTRACE_DETACH, pid, None, ctypes.c_void_p(forwarded_signal))
 
 
 def pidfd_open(pid: int) -> int:
@@ -110,9 +113,9 @@ def pidfd_open(pid: int) -> int:
     return _raise_on_error(_syscall(_PIDFD_OPEN, pid, 0))
 
 
-def pidfd_send_signal(pidfd: int, number: int) -> None:
+def pidfd_send_signal(pidfd: int, signal_number: int) -> None:
     """Signal a process through a descriptor from `pidfd_open`. Raises OSError."""
-    _raise_on_error(_syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))
+    _raise_on_error(_syscall(_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0))
 
 
 def memfd_create(name: str, *, allows_sealing: bool = False) -> int:
@@ -126,7 +129,7 @@ def seal_size(descriptor: int) -> None:
     fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
 
 
-def drop_before(descriptor: int, offset: int) -> int:
+def punch_hole_before(descriptor: int, offset: int) -> int:
     """Deallocate all whole blocks before `offset`. The remaining data keeps its offsets.
 
     Returns the end of the hole. Raises OSError, including when the file system does not support holes.
@@ -145,9 +148,9 @@ def _syscall(number: int, *arguments: int) -> int:
     return int(_libc.syscall(*map(ctypes.c_long, (number, *arguments))))
 
 
-def _raise_on_error(returned: int) -> int:
+def _raise_on_error(result: int) -> int:
     """Return the result of a C function, or raise OSError from errno if it is negative."""
-    if returned < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return returned
+    if result < 0:
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
+    return result

@@ -7,25 +7,25 @@ import re
 from collections.abc import Iterator
 from functools import cache
 
-MOUNTED = "/proc/self/mountinfo"
-CONFIGURED = "/etc/fstab"
+MOUNTINFO_PATH = "/proc/self/mountinfo"
+FSTAB_PATH = "/etc/fstab"
 # Network file systems whose inode numbers are the same on all machines (unlike sshfs, for example).
 _NETWORK_TYPES = ("nfs", "cifs", "smb", "ceph", "lustre", "gpfs", "beegfs", "afs", "fuse.ceph", "fuse.glusterfs")
 _AUTOMOUNTER = "autofs"
 
 
-def type_of(device: int) -> str:
+def file_system_type(device: int) -> str:
     """Return the type of the file system with this `st_dev`, such as "nfs4", or "" if unknown."""
-    if not os.path.exists(MOUNTED):  # not Linux
+    if not os.path.exists(MOUNTINFO_PATH):  # not Linux
         return ""
-    number = f"{os.major(device)}:{os.minor(device)}"
-    return next((kind for its_number, _, kind in _mounted() if its_number == number), "")
+    device_number = f"{os.major(device)}:{os.minor(device)}"
+    return next((mount_type for mount_device, _, mount_type in _read_mounts() if mount_device == device_number), "")
 
 
 @cache  # Clients call this for every task they submit.
 def is_on_network(device: int) -> bool:
     """Whether other machines can mount the file system with this `st_dev`, and recognize its directories."""
-    return type_of(device).startswith(_NETWORK_TYPES)
+    return file_system_type(device).startswith(_NETWORK_TYPES)
 
 
 def missing_mount(path: str) -> str:
@@ -34,38 +34,46 @@ def missing_mount(path: str) -> str:
     Args:
         path: An absolute path without symlinks.
     """
-    return min((point for point in missing_mounts() if f"{path}/".startswith(f"{point}/")), key=len, default="")
+    return min(
+        (mount_point for mount_point in missing_mounts() if f"{path}/".startswith(f"{mount_point}/")),
+        key=len,
+        default="",
+    )
 
 
 def missing_mounts() -> set[str]:
     """Return the boot-time and automount entries in /etc/fstab that are not currently mounted."""
-    wanted = {point for point, options in _configured() if "noauto" not in options or "x-systemd.automount" in options}
-    if not wanted:
+    expected = {
+        mount_point
+        for mount_point, options in _read_fstab()
+        if "noauto" not in options or "x-systemd.automount" in options
+    }
+    if not expected:
         return set()
-    mounted = {point for _, point, kind in _mounted() if kind != _AUTOMOUNTER}
+    mounted = {mount_point for _, mount_point, mount_type in _read_mounts() if mount_type != _AUTOMOUNTER}
     if not mounted:
         return set()  # The mount table is unreadable.
-    return wanted - mounted
+    return expected - mounted
 
 
-def _mounted() -> Iterator[tuple[str, str, str]]:
+def _read_mounts() -> Iterator[tuple[str, str, str]]:
     """Yield the device number, mount point and type of each mount."""
-    for fields in _table(MOUNTED):
-        yield fields[2], _unescaped(fields[4]), fields[fields.index("-") + 1]
+    for fields in _read_table(MOUNTINFO_PATH):
+        yield fields[2], _unescape(fields[4]), fields[fields.index("-") + 1]
 
 
-def _configured() -> Iterator[tuple[str, list[str]]]:
+def _read_fstab() -> Iterator[tuple[str, list[str]]]:
     """Yield the mount point and options of each /etc/fstab entry."""
-    for fields in _table(CONFIGURED):
+    for fields in _read_table(FSTAB_PATH):
         if len(fields) < 2:
             continue
-        device, point = fields[:2]
+        device, mount_point = fields[:2]
         options = fields[3] if len(fields) > 3 else ""
-        if not device.startswith("#") and point.startswith("/"):
-            yield os.path.normpath(_unescaped(point)), options.split(",")
+        if not device.startswith("#") and mount_point.startswith("/"):
+            yield os.path.normpath(_unescape(mount_point)), options.split(",")
 
 
-def _table(path: str) -> list[list[str]]:
+def _read_table(path: str) -> list[list[str]]:
     try:
         with open(path, "rb") as file:
             return [[os.fsdecode(field) for field in line.split()] for line in file]
@@ -73,6 +81,6 @@ def _table(path: str) -> list[list[str]]:
         return []
 
 
-def _unescaped(field: str) -> str:
+def _unescape(field: str) -> str:
     """Decode the octal escapes that mount tables use for spaces and other special characters."""
-    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)

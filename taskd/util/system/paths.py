@@ -29,8 +29,8 @@ SOCKET_NAMES = (SOCKET_NAME, *ROLE_SOCKET_NAMES.values())
 SOCKET_VARIABLE = "TASKD_SOCKET"
 ACCESS_VARIABLE = "TASKD_ACCESS"  # Path of the access file for a remote daemon.
 
-NAMED = f"with --socket or {SOCKET_VARIABLE}"
-NEEDS_ACCESS = (
+SOCKET_OPTION_HINT = f"with --socket or {SOCKET_VARIABLE}"
+ACCESS_FILE_REQUIRED_MESSAGE = (
     "the daemon runs on Linux only, so this computer needs an access file. Create one on a cluster machine:\n  taskd "
     "token create laptop --user NAME --output laptop.access\nCopy it here and specify it with --access, "
     f'{ACCESS_VARIABLE} or Client(access="laptop.access")'
@@ -40,7 +40,7 @@ SOCKET_PATH_BYTES_MAX = 107  # The kernel's sun_path holds 108 bytes, including 
 CONNECT_TIMEOUT_S = 2.0  # A daemon that is too busy to accept within this time still counts as alive.
 
 
-class Places(NamedTuple):
+class BaseDirectories(NamedTuple):
     """A user's directories: `config` for settings and the key, `state` for persistent data, `runtime` for sockets."""
 
     config: str
@@ -48,26 +48,26 @@ class Places(NamedTuple):
     runtime: str
 
 
-SYSTEM = Places("/etc/taskd", "/var/lib/taskd", "/run/taskd")
+SYSTEM = BaseDirectories("/etc/taskd", "/var/lib/taskd", "/run/taskd")
 
 
-def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None) -> Places:
+def base_directories(environ: Mapping[str, str] | None = None, is_root: bool | None = None) -> BaseDirectories:
     """Return the current user's directories. The parameters are for tests."""
     if is_root is None:
         is_root = os.geteuid() == 0
     if is_root:
         return SYSTEM
     environ = os.environ if environ is None else environ
-    state = _xdg(environ, "XDG_STATE_HOME") or _home(environ, ".local/state")
-    config = _xdg(environ, "XDG_CONFIG_HOME") or _home(environ, ".config")
-    runtime = _xdg(environ, "XDG_RUNTIME_DIR")
-    of_user = f"{state}/taskd/{host_name()}"
-    state_taskd = _of_service(environ, "STATE_DIRECTORY") or of_user
-    runtime_taskd = f"{runtime}/taskd" if runtime else f"{of_user}/run"
-    return Places(
-        _of_service(environ, "CONFIGURATION_DIRECTORY") or f"{config}/taskd",
+    state = _absolute_path_from_env(environ, "XDG_STATE_HOME") or _home_path(environ, ".local/state")
+    config = _absolute_path_from_env(environ, "XDG_CONFIG_HOME") or _home_path(environ, ".config")
+    runtime = _absolute_path_from_env(environ, "XDG_RUNTIME_DIR")
+    user_state = f"{state}/taskd/{host_name()}"
+    state_taskd = _systemd_directory(environ, "STATE_DIRECTORY") or user_state
+    runtime_taskd = f"{runtime}/taskd" if runtime else f"{user_state}/run"
+    return BaseDirectories(
+        _systemd_directory(environ, "CONFIGURATION_DIRECTORY") or f"{config}/taskd",
         state_taskd,
-        _of_service(environ, "RUNTIME_DIRECTORY") or runtime_taskd,
+        _systemd_directory(environ, "RUNTIME_DIRECTORY") or runtime_taskd,
     )
 
 
@@ -76,24 +76,24 @@ def host_name() -> str:
     return os.uname().nodename.partition(".")[0].replace("/", "-") or "localhost"
 
 
-def is_of_host(state: str) -> bool:
+def is_per_host_state_directory(state: str) -> bool:
     """Whether `state` is a user's state directory, which is named after this host."""
     return state.endswith(f"/taskd/{host_name()}")
 
 
 def config_file() -> str:
     """Return the default path of the configuration file."""
-    return f"{places().config}/{CONFIG_NAME}"
+    return f"{base_directories().config}/{CONFIG_NAME}"
 
 
 def key_file() -> str:
     """Return the default path of the cluster key."""
-    return f"{places().config}/{KEY_NAME}"
+    return f"{base_directories().config}/{KEY_NAME}"
 
 
 def secrets_directory() -> str:
     """Return the default directory for a worker's secrets."""
-    return f"{places().config}/secrets"
+    return f"{base_directories().config}/secrets"
 
 
 def client_settings_file() -> str:
@@ -101,7 +101,8 @@ def client_settings_file() -> str:
     if sys.platform == "win32":
         roaming = os.environ.get("APPDATA") or os.path.expanduser(r"~\AppData\Roaming")
         return os.path.join(roaming, "taskd", CLIENT_SETTINGS_NAME)
-    return f"{_xdg(os.environ, 'XDG_CONFIG_HOME') or _home(os.environ, '.config')}/taskd/{CLIENT_SETTINGS_NAME}"
+    config_home = _absolute_path_from_env(os.environ, "XDG_CONFIG_HOME") or _home_path(os.environ, ".config")
+    return f"{config_home}/taskd/{CLIENT_SETTINGS_NAME}"
 
 
 def cache_directory() -> str:
@@ -109,7 +110,7 @@ def cache_directory() -> str:
     if sys.platform == "win32":
         local = os.environ.get("LOCALAPPDATA") or os.path.expanduser(r"~\AppData\Local")
         return os.path.join(local, "taskd", "cache")
-    return f"{_xdg(os.environ, 'XDG_CACHE_HOME') or _home(os.environ, '.cache')}/taskd"
+    return f"{_absolute_path_from_env(os.environ, 'XDG_CACHE_HOME') or _home_path(os.environ, '.cache')}/taskd"
 
 
 def checked_socket_path(path: str) -> str:
@@ -136,12 +137,12 @@ def socket_candidates(explicit: str | None = None) -> list[str]:
     If `explicit` or TASKD_SOCKET is set, that is the only candidate. Otherwise the user's daemons come before the
     system's.
     """
-    given = explicit or os.environ.get(SOCKET_VARIABLE)
-    if given:
-        return [checked_socket_path(given)]
+    override = explicit or os.environ.get(SOCKET_VARIABLE)
+    if override:
+        return [checked_socket_path(override)]
     # Programs started by cron, su and sudo have no XDG_RUNTIME_DIR, but the user's daemon may have one.
-    of_session = f"/run/user/{os.geteuid()}/taskd"
-    directories = dict.fromkeys((places().runtime, of_session, SYSTEM.runtime))
+    session_runtime = f"/run/user/{os.geteuid()}/taskd"
+    directories = dict.fromkeys((base_directories().runtime, session_runtime, SYSTEM.runtime))
     return [f"{directory}/{name}" for directory in directories for name in SOCKET_NAMES]
 
 
@@ -159,19 +160,20 @@ def find_access(explicit: str | None = None, socket: str | None = None) -> str |
 
 def find_socket(explicit: str | None = None) -> str:
     """Return the first socket that a daemon is listening on. Raises NoDaemon with the paths searched and advice."""
-    is_given = explicit or os.environ.get(SOCKET_VARIABLE)  # On macOS, ssh can forward the socket of another machine.
-    if sys.platform == "win32" or (sys.platform != "linux" and not is_given):
-        raise NoDaemon(NEEDS_ACCESS)
-    refused = []
+    # On macOS, ssh can forward the socket of another machine.
+    is_explicit = explicit or os.environ.get(SOCKET_VARIABLE)
+    if sys.platform == "win32" or (sys.platform != "linux" and not is_explicit):
+        raise NoDaemon(ACCESS_FILE_REQUIRED_MESSAGE)
+    denied = []
     candidates = socket_candidates(explicit)
     for path in candidates:
         try:
-            if answers(path):
+            if is_listening(path):
                 return path
         except PermissionError:
-            refused.append(path)
-    if refused:
-        raise NoDaemon(_why_refused(refused[0]), details={"is_denied": True})
+            denied.append(path)
+    if denied:
+        raise NoDaemon(_access_denied_message(denied[0]), details={"is_denied": True})
     raise _no_daemon_error(candidates)
 
 
@@ -179,29 +181,31 @@ def _no_daemon_error(candidates: list[str]) -> NoDaemon:
     """Build the error for when no daemon listens on any candidate socket, with advice specific to this machine."""
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
-        missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing is listening on it"
-        advice = f"{hint}; or specify another socket {NAMED}"
-        return NoDaemon(f"no daemon is responding on {candidates[0]} ({missing})", advice=advice)
-    looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
-    where = f"Looked in {looked}. If it runs with --state-dir D, specify its socket {NAMED}: D/taskd.sock"
+        reason = "there is no such file" if not os.path.exists(candidates[0]) else "nothing is listening on it"
+        advice = f"{hint}; or specify another socket {SOCKET_OPTION_HINT}"
+        return NoDaemon(f"no daemon is responding on {candidates[0]} ({reason})", advice=advice)
+    searched = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
+    search_note = (
+        f"Looked in {searched}. If it runs with --state-dir D, specify its socket {SOCKET_OPTION_HINT}: D/taskd.sock"
+    )
     if os.path.isdir(SYSTEM.runtime):
         hint = "the service may be stopped, or waiting for its key: systemctl status 'taskd@*'"
-    return NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{where}")
+    return NoDaemon("no daemon was found on this machine", advice=f"{hint}\n{search_note}")
 
 
-def _why_refused(path: str) -> str:
+def _access_denied_message(path: str) -> str:
     """Explain that this user may not connect to the socket, and how to get access."""
     if os.path.dirname(path) == SYSTEM.runtime:
-        from taskd.util.system.socket_group import advice_for  # noqa: PLC0415  # Windows has no groups.
+        from taskd.util.system.socket_group import socket_access_advice  # noqa: PLC0415  # Windows has no groups.
 
-        return f"you may not use {path}: {advice_for(os.geteuid())}"
+        return f"you may not use {path}: {socket_access_advice(os.geteuid())}"
     return (
         f"{path} belongs to another user's private daemon. To share one, let the machine run it "
         "(sudo taskd install); to start your own: taskd start --role scheduler,worker"
     )
 
 
-def answers(path: str) -> bool:
+def is_listening(path: str) -> bool:
     """Whether a process listens on this socket. Raises PermissionError if this user may not connect."""
     import socket  # noqa: PLC0415 # the daemon configuration imports this module but needs no sockets
 
@@ -222,20 +226,20 @@ def answers(path: str) -> bool:
 
 def is_in_memory(path: str) -> bool:
     """Whether `path` is on a tmpfs and so does not survive a reboot. Raises OSError."""
-    return mounts.type_of(os.stat(path).st_dev) == "tmpfs"
+    return mounts.file_system_type(os.stat(path).st_dev) == "tmpfs"
 
 
-def _xdg(environ: Mapping[str, str], name: str) -> str:
+def _absolute_path_from_env(environ: Mapping[str, str], name: str) -> str:
     """Return the directory in an environment variable, or "" if it is unset or relative (invalid under XDG)."""
     value = environ.get(name, "")
     return value.rstrip("/") if value.startswith("/") else ""
 
 
-def _of_service(environ: Mapping[str, str], name: str) -> str:
+def _systemd_directory(environ: Mapping[str, str], name: str) -> str:
     """Return the first directory that systemd lists in the variable `name`, or "" if there is none."""
-    return _xdg(environ, name).partition(":")[0]
+    return _absolute_path_from_env(environ, name).partition(":")[0]
 
 
-def _home(environ: Mapping[str, str], below: str) -> str:
+def _home_path(environ: Mapping[str, str], relative_path: str) -> str:
     home = environ.get("HOME") or os.path.expanduser("~")
-    return f"{home.rstrip('/')}/{below}"
+    return f"{home.rstrip('/')}/{relative_path}"

@@ -15,7 +15,7 @@ from pathlib import Path
 from taskd.errors import ConfigError
 
 FILE_CHARS_MAX = 1 << 20
-LOCK_WAIT_S = 5.0  # `locked_for_update` is only held while a small file is written.
+LOCK_TIMEOUT_S = 5.0  # `locked_for_update` is only held while a small file is written.
 
 
 def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
@@ -60,12 +60,12 @@ def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
         return False
     if os.geteuid() != 0 and _is_in_container():
         return True  # In a container, an unprivileged daemon cannot start tasks as another user.
-    is_behind_private_directory = any(_keeps_others_out(parent) for parent in path.resolve().parents)
+    is_behind_private_directory = any(_is_private_directory(parent) for parent in path.resolve().parents)
     is_for_root_only = not status.st_mode & 0o004 and status.st_gid == 0
     return is_trusted and (is_behind_private_directory or is_for_root_only)
 
 
-def _keeps_others_out(directory: Path) -> bool:
+def _is_private_directory(directory: Path) -> bool:
     """Whether only root and this user can enter the directory."""
     status = directory.stat()
     others_may_enter = status.st_mode & (stat.S_IXGRP | stat.S_IXOTH)
@@ -103,8 +103,8 @@ def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
             try:
                 os.link(temporary, path)  # Fails if the file exists, so two racing schedulers end up with the same key.
             except FileExistsError:
-                there = read_private(path)
-                if there is None or there.strip() != text:
+                existing = read_private(path)
+                if existing is None or existing.strip() != text:
                     raise ConfigError(f"{path} already holds another key; use --force to replace it") from None
         sync_directory(path.parent)
     except OSError as error:
@@ -125,11 +125,11 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def _chown_to_directory_owner(file: int, directory: Path) -> None:
+def _chown_to_directory_owner(descriptor: int, directory: Path) -> None:
     """When running as root, give a new file to the owner of its directory, such as the service user."""
     if os.geteuid() == 0:
         owner = directory.stat()
-        os.fchown(file, owner.st_uid, owner.st_gid)
+        os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 # -- Locks -------------------------------------------------------------------------------------------------------------
@@ -143,29 +143,29 @@ def try_lock(path: Path) -> int | None:
     """
     import fcntl  # noqa: PLC0415  # Clients import this module on Windows too.
 
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         with contextlib.suppress(OSError):  # A full disk is harmless here: the PID is only informational.
-            os.ftruncate(file, 0)
-            os.write(file, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
-        _chown_to_directory_owner(file, path.parent)
+            os.ftruncate(descriptor, 0)
+            os.write(descriptor, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
+        _chown_to_directory_owner(descriptor, path.parent)
     except BlockingIOError:
-        os.close(file)
+        os.close(descriptor)
         return None
     except BaseException:
-        os.close(file)
+        os.close(descriptor)
         raise
-    return file
+    return descriptor
 
 
 @contextlib.contextmanager
-def changing(path: Path) -> Iterator[None]:
+def locked_for_update(path: Path) -> Iterator[None]:
     """Hold a cross-process lock around a read-modify-write of `path`, creating its directory if needed.
 
     Blocks for up to LOCK_TIMEOUT_S, so do not use this on an event loop. Raises ConfigError.
     """
-    deadline = time.monotonic() + LOCK_WAIT_S
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         while (lock := try_lock(path.with_name(f"{path.name}.lock"))) is None:

@@ -39,35 +39,35 @@ def find_program(name: str, path: str) -> str | None:
 
 def is_shell_script(program: str) -> bool:
     """Whether a shell would interpret this file itself after exec fails with "Exec format error"."""
-    first_line = _head(program).partition(b"\n")[0]
+    first_line = _read_head(program).partition(b"\n")[0]
     return os.access(program, os.R_OK) and b"\0" not in first_line
 
 
-def why_not_found(name: str, shown_path: str) -> str:
+def not_found_message(name: str, display_path: str) -> str:
     """Return the error message for a program that `find_program` did not find."""
     hint = f": for the file in the working directory, write ./{name}" if os.path.isfile(name) else ""
     if " " in name:
         hint = ": for a shell command line, use --shell"
-    return f"there is no program {name!r} on this worker (PATH is {shown_path}){hint}"
+    return f"there is no program {name!r} on this worker (PATH is {display_path}){hint}"
 
 
-def why_not_started(error: OSError, program: str, shown: str = "") -> str:
+def exec_error_message(error: OSError, program: str, display_name: str = "") -> str:
     """Return the message for an execve(2) error. `display_name`, if given, is shown instead of the path `program`."""
-    shown = shown or program
+    display_name = display_name or program
     if error.errno == errno.ENOENT and not os.path.exists(program):
         if os.path.islink(program):
-            return f"cannot run {shown!r}: it is a link to {os.readlink(program)!r}, which is not on this worker"
+            return f"cannot run {display_name!r}: it is a link to {os.readlink(program)!r}, which is not on this worker"
         hint = "" if os.path.isabs(program) else ": use a full path, or send it with --send"
-        return f"there is no program {shown!r} on this worker{hint}"
-    return f"cannot run {shown!r}: {_cause(error, program)}"
+        return f"there is no program {display_name!r} on this worker{hint}"
+    return f"cannot run {display_name!r}: {_explain_exec_error(error, program)}"
 
 
-def status_of(error: OSError) -> int:
+def exit_code_for_exec_error(error: OSError) -> int:
     """Return the exit code that a shell reports for an execve(2) error."""
     return NOT_FOUND_STATUS if error.errno == errno.ENOENT else NOT_EXECUTABLE_STATUS
 
 
-def exit_code_of_status(status: int) -> int:
+def shell_exit_code(status: int) -> int:
     """Convert a process status to a shell exit code. A negative `status` is the signal that killed the process."""
     return status if status >= 0 else 128 - status
 
@@ -80,22 +80,22 @@ def is_on_noexec_disk(path: str) -> bool:
         return False
 
 
-def _cause(error: OSError, program: str) -> str:
+def _explain_exec_error(error: OSError, program: str) -> str:
     """Explain an execve(2) error more helpfully than strerror does."""
     if error.errno == errno.E2BIG:
         return "its arguments and environment are too long for this system"
     if error.errno == errno.ENOEXEC:
         return f"it is not a program for this kind of machine (Linux on {os.uname().machine})"
     if error.errno == errno.ENOENT:
-        return _missing_part(program)
+        return _explain_enoent(program)
     if error.errno == errno.EACCES:
-        return _missing_permission(program)
+        return _explain_eacces(program)
     return error.strerror or str(error)
 
 
-def _missing_part(program: str) -> str:
+def _explain_enoent(program: str) -> str:
     """Explain why the kernel reports "no such file" although the program exists."""
-    interpreter = _interpreter(program)
+    interpreter = _read_interpreter(program)
     if not interpreter:
         return "its dynamic loader does not exist on this worker: it was built for another system"
     if interpreter.endswith("\r"):
@@ -103,7 +103,7 @@ def _missing_part(program: str) -> str:
     return f"its first line specifies the interpreter {interpreter!r}, which does not exist on this worker"
 
 
-def _missing_permission(program: str) -> str:
+def _explain_eacces(program: str) -> str:
     """Explain why the kernel reports "permission denied" for a program."""
     try:
         mode = os.stat(program).st_mode
@@ -115,20 +115,20 @@ def _missing_permission(program: str) -> str:
         return "it is not executable: use chmod +x"
     if is_on_noexec_disk(program):
         return "its file system is mounted with noexec"
-    if os.access(program, os.X_OK) and (interpreter := _interpreter(program)):
+    if os.access(program, os.X_OK) and (interpreter := _read_interpreter(program)):
         return f"the user of the task may not run its interpreter {interpreter!r}"
     return "the user of the task may not run it"
 
 
-def _interpreter(program: str) -> str:
+def _read_interpreter(program: str) -> str:
     """Return the interpreter in the shebang line, or "" if there is none."""
-    first_line = _head(program).partition(b"\n")[0]
+    first_line = _read_head(program).partition(b"\n")[0]
     if not first_line.startswith(b"#!"):
         return ""
     return os.fsdecode(first_line[2:].replace(b"\t", b" ").strip(b" ").partition(b" ")[0])
 
 
-def _head(program: str) -> bytes:
+def _read_head(program: str) -> bytes:
     """Return the first bytes of a regular file, or b"" for other files and on error."""
     if not os.path.isfile(program):  # Opening a FIFO would block forever.
         return b""

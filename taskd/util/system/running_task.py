@@ -15,8 +15,8 @@ handler_call: ContextVar[Callable[[], Any]] = ContextVar("taskd_running")
 
 def parent_field() -> dict[str, str]:
     """Return the `parent` field for a new task, or an empty dict when not running inside a task."""
-    describe = handler_call.get(None)
-    task_id = describe().task_id if describe is not None else os.environ.get("TASKD_TASK_ID")
+    get_current = handler_call.get(None)
+    task_id = get_current().task_id if get_current is not None else os.environ.get("TASKD_TASK_ID")
     if task_id and re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", task_id):
         return {"parent": task_id}
     return {}

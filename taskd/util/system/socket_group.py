@@ -8,8 +8,8 @@ import shlex
 from collections.abc import Iterable
 
 GROUP = "taskd"
-USUAL_TASK_USER = "taskd-task"
-RESTART = "sudo systemctl restart taskd-tasks taskd@worker"
+DEFAULT_TASK_USER = "taskd-task"
+RESTART_COMMAND = "sudo systemctl restart taskd-tasks taskd@worker"
 
 
 def members() -> list[str]:
@@ -18,25 +18,28 @@ def members() -> list[str]:
         users = grp.getgrnam(GROUP).gr_mem
     except KeyError:
         return []
-    return [user for user in users if not _is_own_account(user)]
+    return [user for user in users if not _is_service_account(user)]
 
 
-def _is_own_account(user: str) -> bool:
+def _is_service_account(user: str) -> bool:
     return user == GROUP or user.startswith(f"{GROUP}-")
 
 
-def command_to_add(users: Iterable[str], group: str = GROUP) -> str:
+def add_to_group_command(users: Iterable[str], group: str = GROUP) -> str:
     return "; ".join(shlex.join(["sudo", "gpasswd", "-a", user, group]) for user in users)
 
 
-def advice_for(uid: int) -> str:
+def socket_access_advice(uid: int) -> str:
     """Return advice for a user who was denied access to the service's socket."""
     try:
         user = pwd.getpwuid(uid).pw_name
     except KeyError:
         return f"the user {uid} needs an account in the group {GROUP}"
-    if user == USUAL_TASK_USER:
-        return f"to let handlers submit tasks, run this while no task is running: {command_to_add([user])}; {RESTART}"
+    if user == DEFAULT_TASK_USER:
+        return (
+            f"to let handlers submit tasks, run this while no task is running: {add_to_group_command([user])}; "
+            f"{RESTART_COMMAND}"
+        )
     if user in members():
         return f"this login session started before you joined the group {GROUP}. Log in again, or run: newgrp {GROUP}"
-    return f"ask an administrator to run `{command_to_add([user])}`, and then log in again"
+    return f"ask an administrator to run `{add_to_group_command([user])}`, and then log in again"

@@ -23,7 +23,7 @@ _PARAMETERS = rf"[0-9;:]{{0,{_PARAMETERS_CHARS_MAX}}}"
 # Harmless: colors (SGR), erase line, tab, line feed, carriage return and backspace. C1 controls are escaped too,
 # because they are short forms of control sequences. Invalid UTF-8 has already been escaped.
 _CONTROL = re.compile(rf"(?P<harmless>\x1b\[{_PARAMETERS}[mK])|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
-_BEGUN = re.compile(rf"\x1b(?:\[{_PARAMETERS})?")
+_INCOMPLETE_SEQUENCE = re.compile(rf"\x1b(?:\[{_PARAMETERS})?")
 _VIRTUAL_TERMINAL_PROCESSING = 4  # The Windows console mode that enables color sequences.
 
 
@@ -45,7 +45,7 @@ def discard(stream: TextIO) -> None:
     _open_null_device(stream.fileno(), os.O_WRONLY)
 
 
-def unescaped(stream: TextIO) -> TextIO:
+def unescaped_stream(stream: TextIO) -> TextIO:
     """Return a non-escaping stream for the same file. The caller must escape all text from other users."""
     stream.flush()
     return io.TextIOWrapper(_writer(stream.fileno()), encoding=stream.encoding, errors=stream.errors)
@@ -61,76 +61,77 @@ class TerminalFilter:
     def feed(self, data: bytes) -> bytes:
         """Filter a chunk and return the printable bytes. An incomplete sequence or character is held back."""
         text = self._partial_sequence + self._decoder.decode(data)
-        begin = text.rfind("\x1b")
-        is_begun = begin >= 0 and _BEGUN.fullmatch(text, begin) is not None
-        self._partial_sequence = text[begin:] if is_begun else ""
-        return _escaped(text[:begin] if is_begun else text).encode()
+        escape_start = text.rfind("\x1b")
+        is_incomplete = escape_start >= 0 and _INCOMPLETE_SEQUENCE.fullmatch(text, escape_start) is not None
+        self._partial_sequence = text[escape_start:] if is_incomplete else ""
+        return _escape_controls(text[:escape_start] if is_incomplete else text).encode()
 
-    def end(self) -> bytes:
+    def finish(self) -> bytes:
         """Return any held-back text at the end of the stream."""
         text = self._partial_sequence + self._decoder.decode(b"", final=True)
         self._partial_sequence = ""
-        return _escaped(text).encode()
+        return _escape_controls(text).encode()
 
 
-def _escaped(text: str) -> str:
+def _escape_controls(text: str) -> str:
     """Replace control characters with visible hex escapes, except harmless ones such as colors and line feeds."""
 
-    def escape(found: re.Match[str]) -> str:
-        if found["harmless"]:
-            return found[0]
-        return f"\\x{ord(found[0]):02x}"
+    def escape(match: re.Match[str]) -> str:
+        if match["harmless"]:
+            return match[0]
+        return f"\\x{ord(match[0]):02x}"
 
     return _CONTROL.sub(escape, text)
 
 
-def _open_null_device(number: int, flags: int) -> None:
+def _open_null_device(descriptor: int, flags: int) -> None:
     """Point `descriptor` at the null device."""
     opened = os.open(os.devnull, flags)
-    if opened != number:
-        os.dup2(opened, number)
+    if opened != descriptor:
+        os.dup2(opened, descriptor)
         os.close(opened)
 
 
-def _text_stream(number: int, old: Any) -> TextIO:
+def _text_stream(descriptor: int, original: Any) -> TextIO:
     """Create an escaping text stream for `descriptor` to replace `original`, which may be None."""
-    encoding = old.encoding if old else "utf-8"
+    encoding = original.encoding if original else "utf-8"
     if sys.platform == "win32":
         encoding = "utf-8"  # For pipes, Python would use a code page, which is wrong for JSON.
-        _enable_colours(number)
-        number = os.dup(number)  # For a console on descriptor 1 or 2, Click would write directly and bypass escaping.
+        _enable_colors(descriptor)
+        # For a console on descriptor 1 or 2, Click would write directly and bypass escaping.
+        descriptor = os.dup(descriptor)
     return _EscapingStream(
-        _writer(number),
+        _writer(descriptor),
         # Click would replace an ASCII stream with a UTF-8 stream that escapes nothing.
         encoding="utf-8" if codecs.lookup(encoding).name == "ascii" else encoding,
         errors="backslashreplace",  # The locale's encoding may not cover all characters in task names.
         newline="\n",  # Same output on all platforms.
-        line_buffering=old is None or old.line_buffering or old.write_through,
+        line_buffering=original is None or original.line_buffering or original.write_through,
     )
 
 
-def _enable_colours(number: int) -> None:
+def _enable_colors(descriptor: int) -> None:
     """Enable colors on a Windows console, which would otherwise print the control sequences literally."""
-    if sys.platform == "win32" and os.isatty(number):
+    if sys.platform == "win32" and os.isatty(descriptor):
         import ctypes  # noqa: PLC0415  # only needed on Windows
         import msvcrt  # noqa: PLC0415  # only exists on Windows
 
-        handle = ctypes.c_void_p(msvcrt.get_osfhandle(number))
+        handle = ctypes.c_void_p(msvcrt.get_osfhandle(descriptor))
         mode = ctypes.c_ulong()
         if ctypes.windll.kernel32.GetConsoleMode(handle, ctypes.byref(mode)):
             ctypes.windll.kernel32.SetConsoleMode(handle, mode.value | _VIRTUAL_TERMINAL_PROCESSING)
 
 
-def _writer(number: int) -> io.BufferedWriter:
+def _writer(descriptor: int) -> io.BufferedWriter:
     """Return a buffered writer that blocks while a pipe is full and never closes `descriptor`."""
-    if sys.platform == "win32" and os.isatty(number):
-        return open(number, "wb", closefd=False)  # For a console, `open` converts UTF-8 to what Windows needs.
-    return io.BufferedWriter(_BlockingFile(number, "w", closefd=False))
+    if sys.platform == "win32" and os.isatty(descriptor):
+        return open(descriptor, "wb", closefd=False)  # For a console, `open` converts UTF-8 to what Windows needs.
+    return io.BufferedWriter(_BlockingFile(descriptor, "w", closefd=False))
 
 
 class _EscapingStream(io.TextIOWrapper):
     def write(self, text: str, /) -> int:
-        super().write(_escaped(text))
+        super().write(_escape_controls(text))
         return len(text)
 
 

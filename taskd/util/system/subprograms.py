@@ -34,13 +34,13 @@ PROGRAMS = {
 }
 
 _LOADER_PREFIX = "_PYI_"
-_LIBRARIES = "LD_LIBRARY_PATH"
-_LIBRARIES_BEFORE = "LD_LIBRARY_PATH_ORIG"  # The loader saves the original LD_LIBRARY_PATH here.
+_LIBRARY_PATH_VARIABLE = "LD_LIBRARY_PATH"
+_ORIGINAL_LIBRARY_PATH_VARIABLE = "LD_LIBRARY_PATH_ORIG"  # The loader saves the original LD_LIBRARY_PATH here.
 
 # Starts an internal program. `python -m` is avoided because processes that a handler spawns with `multiprocessing`
 # would reload the program. The package's directory goes at the end of sys.path so that its sibling files do not shadow
 # the standard library.
-_START = (
+_BOOTSTRAP_CODE = (
     "import sys; sys.path.append(sys.argv.pop(1)); "
     "from importlib import import_module; import_module(sys.argv.pop(1)).main(sys.argv[1:])"
 )
@@ -60,10 +60,10 @@ INSTALLED_PATH = os.path.realpath(sys.executable if is_self_contained() else Pat
 
 def command(program: str, *arguments: object) -> list[str]:
     """Return the command that starts one of PROGRAMS."""
-    rest = [str(argument) for argument in arguments]
+    argv = [str(argument) for argument in arguments]
     if is_self_contained():
-        return [sys.executable, INTERNAL_OPTION, program, *rest]
-    start = _START
+        return [sys.executable, INTERNAL_OPTION, program, *argv]
+    bootstrap_code = _BOOTSTRAP_CODE
     if program in ("slurm", "slurm-job"):
         # These run in a task's or user's environment, so -I ignores variables such as PYTHONPATH. They need no
         # installed packages, and -S cuts their startup time by a third.
@@ -71,21 +71,23 @@ def command(program: str, *arguments: object) -> list[str]:
     elif sys.flags.no_site and program != "handlers":
         # This process is isolated, so its subprograms are too. Only handlers' packages may need `.pth` files.
         options = ["-I", "-S"]
-        start = f"import sys; sys.path[:] = {sys.path!r}; sys.prefix = sys.exec_prefix = {sys.prefix!r}; {_START}"
+        bootstrap_code = (
+            f"import sys; sys.path[:] = {sys.path!r}; sys.prefix = sys.exec_prefix = {sys.prefix!r}; {_BOOTSTRAP_CODE}"
+        )
     else:
         options = ["-P"]  # Do not import from the working directory.
-    return [sys.executable, *options, "-c", start, str(Path(__file__).parents[3]), PROGRAMS[program], *rest]
+    return [sys.executable, *options, "-c", bootstrap_code, str(Path(__file__).parents[3]), PROGRAMS[program], *argv]
 
 
 def isolated_command() -> list[str]:
     """Return the command that starts taskd with this Python but without `.pth` files: see taskd/isolated.py."""
-    return [own_python(), "-I", "-S", str(Path(__file__).parents[2] / "isolated.py")]
+    return [canonical_python(), "-I", "-S", str(Path(__file__).parents[2] / "isolated.py")]
 
 
-def own_python() -> str:
+def canonical_python() -> str:
     """Return a stable path for this interpreter, which has several names in a virtual environment."""
-    usual = Path(sys.prefix, "bin/python")
-    return str(usual) if sys.prefix != sys.base_prefix and usual.exists() else sys.executable
+    venv_python = Path(sys.prefix, "bin/python")
+    return str(venv_python) if sys.prefix != sys.base_prefix and venv_python.exists() else sys.executable
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
@@ -97,13 +99,13 @@ def take_loader_variables(environ: MutableMapping[str, str]) -> None:
     """Remove the loader's variables from `environ` and save them for `environment`."""
     for name in [name for name in environ if name.startswith(_LOADER_PREFIX)]:
         _loader_variables[name] = environ.pop(name)
-    if _LIBRARIES in environ:
-        _loader_variables[_LIBRARIES] = environ.pop(_LIBRARIES)
-    if _LIBRARIES_BEFORE in environ:
-        environ[_LIBRARIES] = environ.pop(_LIBRARIES_BEFORE)
+    if _LIBRARY_PATH_VARIABLE in environ:
+        _loader_variables[_LIBRARY_PATH_VARIABLE] = environ.pop(_LIBRARY_PATH_VARIABLE)
+    if _ORIGINAL_LIBRARY_PATH_VARIABLE in environ:
+        environ[_LIBRARY_PATH_VARIABLE] = environ.pop(_ORIGINAL_LIBRARY_PATH_VARIABLE)
 
 
-def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
+def attach_to_loader(environ: MutableMapping[str, str]) -> None:
     """Tie this process to the loader of the one-file executable.
 
     The loader remains our parent, forwards signals, and removes the unpacked files on exit. If it is killed, this
@@ -117,7 +119,7 @@ def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
         environ["WATCHDOG_PID"] = str(os.getpid())
 
 
-def own_command() -> list[str]:
+def taskd_command() -> list[str]:
     """Return the command that starts taskd: the self-contained executable, or `python -m taskd`."""
     if not is_self_contained():
         return [sys.executable, "-P", "-m", "taskd"]

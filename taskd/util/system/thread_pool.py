@@ -10,7 +10,7 @@ from contextlib import suppress
 THREADS = min(32, (os.cpu_count() or 1) + 4)  # same as asyncio's default pool
 
 
-def started_thread_pool(threads: int = THREADS, name: str = "") -> ThreadPoolExecutor:
+def prestarted_thread_pool(threads: int = THREADS, name: str = "") -> ThreadPoolExecutor:
     """Create a pool and force all its threads to start now by keeping each one busy.
 
     A regular pool starts threads on demand, and raises RuntimeError in the caller if that fails.

@@ -18,7 +18,7 @@ from taskd.util.system.private_files import sync_directory
 DIRECTORY = "/var/lib/taskd-tasks/users"
 NAMES = tuple(f"taskd-task-{number:02}" for number in range(1, 65))  # Created by systemd/sysusers.conf.
 # A worker key can invent owners, so leases with origin "worker" must not be able to exhaust the pool.
-FROM_WORKERS_MAX = 48
+WORKER_ORIGIN_LEASES_MAX = 48
 
 
 class Lease(NamedTuple):
@@ -34,7 +34,7 @@ class Leases:
     def __init__(self, directory: str = DIRECTORY) -> None:
         self.directory = directory
 
-    def of(self, user: str) -> Lease | None:
+    def get(self, user: str) -> Lease | None:
         try:
             with open(self._lease_path(user), encoding="utf-8") as file:
                 return Lease(**json.load(file))
@@ -43,7 +43,7 @@ class Leases:
 
     def all(self) -> dict[str, Lease]:
         """Return all leases, keyed by user."""
-        return {user: lease for user in NAMES if (lease := self.of(user)) is not None}
+        return {user: lease for user in NAMES if (lease := self.get(user)) is not None}
 
     def is_free(self, user: str) -> bool:
         """Whether a user can be leased: it has no lease and no files left from an earlier one."""
@@ -56,7 +56,7 @@ class Leases:
     def home_of(self, user: str) -> str:
         return f"{self.directory_of(user)}/home"
 
-    def lend(self, user: str, uid: int, gid: int, lease: Lease) -> None:
+    def grant(self, user: str, uid: int, gid: int, lease: Lease) -> None:
         """Durably create a lease and an empty home directory for a free user."""
         os.makedirs(self.directory_of(user), 0o755)
         os.mkdir(self.home_of(user), 0o700)
@@ -68,7 +68,7 @@ class Leases:
         sync_directory(Path(self.directory_of(user)))
         sync_directory(Path(self.directory))
 
-    def end(self, user: str) -> None:
+    def revoke(self, user: str) -> None:
         """Remove the lease. The user becomes free once its directory is removed too."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._lease_path(user))

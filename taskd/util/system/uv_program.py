@@ -11,7 +11,7 @@ from pathlib import Path
 from taskd.errors import InvalidRequest
 
 # uv searches its working directory and all ancestors for these files. Each one can make it run a program.
-_FOUND_UPWARDS = ("uv.toml", "pyproject.toml", ".python-version", ".python-versions", ".venv", "pyvenv.cfg")
+_DISCOVERED_FILE_NAMES = ("uv.toml", "pyproject.toml", ".python-version", ".python-versions", ".venv", "pyvenv.cfg")
 SYSTEM_CERTIFICATES = ("/etc/ssl/certs/*", "/etc/ssl/*.pem", "/etc/pki/tls/certs/*")  # glob patterns, for Linux
 
 
@@ -33,8 +33,8 @@ def uv_config_files(variables: Mapping[str, str]) -> list[Path]:
     user = str(user_config_directory(variables))
     system = (variables.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")
     files = [Path(directory, "uv", "uv.toml") for directory in (user, *system, "/etc")]
-    if named := variables.get("UV_CONFIG_FILE"):
-        files.append(Path(named))
+    if explicit_file := variables.get("UV_CONFIG_FILE"):
+        files.append(Path(explicit_file))
     return files
 
 
@@ -44,15 +44,18 @@ def user_config_directory(variables: Mapping[str, str]) -> Path:
     return Path(variables.get("APPDATA" if sys.platform == "win32" else "XDG_CONFIG_HOME") or home / ".config")
 
 
-def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:
+def reject_untrusted_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:
     """Raise InvalidRequest if uv, run in `directory` with these inputs, could be influenced by another user's file.
 
     Files owned by this user, root or `owner_uid` are trusted. On Windows, all files are trusted.
     """
     if sys.platform == "win32":
         return
-    places = [place for start in (directory, directory.resolve()) for place in (start, *start.parents)]
-    for path in (*inputs, *(place / name for place in dict.fromkeys(places) for name in _FOUND_UPWARDS)):
+    ancestors = [ancestor for start in (directory, directory.resolve()) for ancestor in (start, *start.parents)]
+    for path in (
+        *inputs,
+        *(ancestor / name for ancestor in dict.fromkeys(ancestors) for name in _DISCOVERED_FILE_NAMES),
+    ):
         try:
             owners = {path.lstat().st_uid, path.stat().st_uid}
         except OSError:
@@ -66,8 +69,8 @@ def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path]
 
 def find_uv() -> str:
     """Return the path of the uv executable. Raises FileNotFoundError."""
-    if unpacked := getattr(sys, "_MEIPASS", ""):  # This is the self-contained executable.
-        return os.path.join(unpacked, "uv")
+    if bundle_directory := getattr(sys, "_MEIPASS", ""):  # This is the self-contained executable.
+        return os.path.join(bundle_directory, "uv")
     try:
         from uv import find_uv_bin  # noqa: PLC0415  # The executable does not contain this module.
     except ImportError:

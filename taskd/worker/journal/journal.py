@@ -21,13 +21,13 @@ from taskd.core.events import JournalLoaded
 from taskd.errors import StoreError
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
 from taskd.util.system.private_files import sync_directory
-from taskd.util.system.thread_pool import started_thread_pool
-from taskd.worker.journal.records import MAGIC, Ending, RecordReader, pack
+from taskd.util.system.thread_pool import prestarted_thread_pool
+from taskd.worker.journal.records import MAGIC, Ending, RecordReader, pack_record
 
 # Compact at this size, or at twice the size after the last rewrite, whichever is larger.
 COMPACT_BYTES = 8 << 20
 RECORD_BYTES = 1 << 20  # Approximate record size in a rewritten file.
-COPY_BYTES = 1 << 20
+COPY_CHUNK_BYTES = 1 << 20
 
 
 class _JournalChange(Struct, array_like=True, frozen=True):
@@ -35,14 +35,14 @@ class _JournalChange(Struct, array_like=True, frozen=True):
 
     is_fresh: bool
     term: Term | None
-    begun: list[AttemptKey]
+    launched: list[AttemptKey]
     ended: list[AttemptEnded]
     acknowledged: list[AttemptKey]
     proof: bytes = b""  # the leader's signature of the term
     newest: AttemptKey | None = None
 
 
-class Damage(Struct, frozen=True):
+class JournalDamage(Struct, frozen=True):
     """An unreadable part of the journal, and where it was moved.
 
     Its outcomes are lost: those tasks rerun or fail, depending on their `on_lost`.
@@ -56,7 +56,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_change = msgspec.msgpack.Decoder(_JournalChange).decode
 
 
-class _Content:
+class _JournalState:
     """The state that results from applying all journal records."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class _Content:
             self.term = term
             self.proof = change.proof
         self.newest = change.newest or self.newest
-        for key in change.begun:
+        for key in change.launched:
             self.open[key] = None
         for ended in change.ended:
             self.open.pop(ended.key, None)
@@ -86,7 +86,7 @@ class _Content:
         first = _JournalChange(
             is_fresh=True,
             term=self.term,
-            begun=list(self.open),
+            launched=list(self.open),
             ended=[],
             acknowledged=[],
             proof=self.proof,
@@ -98,40 +98,44 @@ class _Content:
 
 def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
     """Yield the record `first`, and then the outcomes in records of about RECORD_BYTES each."""
-    yield pack(_encode(first))
-    part: list[AttemptEnded] = []
+    yield pack_record(_encode(first))
+    batch: list[AttemptEnded] = []
     size_bytes = 0
     for outcome in ended:
-        part.append(outcome)
+        batch.append(outcome)
         size_bytes += len(outcome.report) + 100  # The key and the other fields take about this much.
         if size_bytes >= RECORD_BYTES:
-            yield pack(_encode(_JournalChange(is_fresh=False, term=None, begun=[], ended=part, acknowledged=[])))
-            part = []
+            yield pack_record(
+                _encode(_JournalChange(is_fresh=False, term=None, launched=[], ended=batch, acknowledged=[]))
+            )
+            batch = []
             size_bytes = 0
-    if part:
-        yield pack(_encode(_JournalChange(is_fresh=False, term=None, begun=[], ended=part, acknowledged=[])))
+    if batch:
+        yield pack_record(_encode(_JournalChange(is_fresh=False, term=None, launched=[], ended=batch, acknowledged=[])))
 
 
 class Journal:
     """A worker's open journal. Use it from a single event loop. Fsyncs run in a background thread."""
 
-    damage: Damage | None
+    damage: JournalDamage | None
     """The damage found when the journal was opened."""
     is_new = False
     """Whether the file was missing or had no valid bytes when it was opened."""
 
-    def __init__(self, path: Path, fd: int, size_bytes: int, live: _Content, damage: Damage | None) -> None:
+    def __init__(
+        self, path: Path, fd: int, size_bytes: int, state: _JournalState, damage: JournalDamage | None
+    ) -> None:
         self.damage = damage
         self._path = path
         self._fd = fd  # -1 after the file is closed
         # The total size of the valid records; after a failed write the file may be longer.
         self._size_bytes = size_bytes
-        self._content = live
+        self._state = state
         self._compact_at_bytes = COMPACT_BYTES
-        self._is_behind = False  # a write failed, so the file is missing some of the in-memory state
+        self._has_failed_write = False  # a write failed, so the file is missing some of the in-memory state
         self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
         self._is_name_durable = False  # whether the file's directory entry is durable
-        self._executor = started_thread_pool(1, "journal")
+        self._executor = prestarted_thread_pool(1, "journal")
         self._job: asyncio.Future[None] | None = None  # the job running in the background thread
         self._rewrite: _Rewrite | None = None
 
@@ -148,12 +152,12 @@ class Journal:
         except OSError as error:
             raise StoreError(f"{path} cannot be opened: {error.strerror}") from error
         try:
-            live, good_bytes, ending = _read(path)
-            damage = _set_aside(path, good_bytes) if ending is Ending.DAMAGED else None
-            os.ftruncate(fd, good_bytes)
+            state, valid_bytes, ending = _replay(path)
+            damage = _quarantine_tail(path, valid_bytes) if ending is Ending.DAMAGED else None
+            os.ftruncate(fd, valid_bytes)
             # An empty file is initialized with the magic bytes.
-            journal = cls(path, fd, good_bytes or os.write(fd, MAGIC), live, damage)
-            journal.is_new = not good_bytes
+            journal = cls(path, fd, valid_bytes or os.write(fd, MAGIC), state, damage)
+            journal.is_new = not valid_bytes
             return journal
         except OSError as error:
             os.close(fd)
@@ -161,8 +165,8 @@ class Journal:
 
     def load(self) -> JournalLoaded:
         """Return the state left by the previous process. Call once, right after opening."""
-        live = self._content
-        return JournalLoaded(live.term, list(live.open), list(live.ended.values()), live.proof, live.newest)
+        state = self._state
+        return JournalLoaded(state.term, list(state.open), list(state.ended.values()), state.proof, state.newest)
 
     def append(self, records: WriteJournal) -> None:
         """Append a record that survives a process crash. Runs on the event loop.
@@ -170,20 +174,20 @@ class Journal:
         Raises StoreError, in which case the record is written together with the next one.
         """
         assert self._fd >= 0, "the journal is closed"
-        self._content.apply(records)
-        if self._is_behind:
+        self._state.apply(records)
+        if self._has_failed_write:
             self._catch_up()
         else:
             change = _JournalChange(
                 is_fresh=False,
                 term=records.term,
-                begun=records.begun,
+                launched=records.launched,
                 ended=records.ended,
                 acknowledged=records.acknowledged,
                 proof=records.proof,
                 newest=records.newest,
             )
-            self._write(pack(_encode(change)))
+            self._write(pack_record(_encode(change)))
         if self._size_bytes >= self._compact_at_bytes and self._job is None:
             self._start_rewrite()
 
@@ -192,7 +196,7 @@ class Journal:
         while self._job is not None:
             await asyncio.wait([self._job])
         assert self._fd >= 0, "the journal is closed"
-        if self._is_behind:
+        if self._has_failed_write:
             self._catch_up()
         try:
             if self._has_failed_fsync:
@@ -217,47 +221,47 @@ class Journal:
 
     def _catch_up(self) -> None:
         """Recover from a failed write by appending the full state in place of any partial record."""
-        self._write(b"".join(self._content.records()))
+        self._write(b"".join(self._state.records()))
 
     def _write(self, data: bytes) -> None:
         """Append records, first truncating any partial record left by a failed write. Raises StoreError."""
         try:
-            if self._is_behind:
+            if self._has_failed_write:
                 os.ftruncate(self._fd, self._size_bytes)
-            _write(self._fd, data)
+            _write_all(self._fd, data)
         except OSError as error:
-            self._is_behind = True
+            self._has_failed_write = True
             raise StoreError(f"{self._path} cannot be written: {error.strerror}") from error
-        self._is_behind = False
+        self._has_failed_write = False
         self._size_bytes += len(data)
 
     def _start_sync(self) -> asyncio.Future[None]:
         """Start an fsync in the thread. The first one for a file also syncs its directory, to make its name durable."""
-        work = self._start_job(_sync, self._fd, None if self._is_name_durable else self._path.parent)
-        work.add_done_callback(self._end_sync)
-        return work
+        future = self._start_job(_sync, self._fd, None if self._is_name_durable else self._path.parent)
+        future.add_done_callback(self._on_sync_done)
+        return future
 
-    def _end_sync(self, work: asyncio.Future[None]) -> None:
-        is_done = not work.cancelled() and work.exception() is None
-        self._has_failed_fsync = not is_done
-        self._is_name_durable |= is_done
+    def _on_sync_done(self, future: asyncio.Future[None]) -> None:
+        has_succeeded = not future.cancelled() and future.exception() is None
+        self._has_failed_fsync = not has_succeeded
+        self._is_name_durable |= has_succeeded
 
     # -- Rewriting -----------------------------------------------------------------------------------------------------
 
     def _start_rewrite(self) -> asyncio.Future[None]:
         """Write the live state to a new file in the background thread, then replace the old file."""
-        rewrite = self._rewrite = _Rewrite(self._path, self._content.records(), self._size_bytes)
-        work = self._start_job(rewrite.run)
-        work.add_done_callback(lambda _: self._end_rewrite(rewrite, work))
-        return work
+        rewrite = self._rewrite = _Rewrite(self._path, self._state.records(), self._size_bytes)
+        future = self._start_job(rewrite.run)
+        future.add_done_callback(lambda _: self._on_rewrite_done(rewrite, future))
+        return future
 
-    def _end_rewrite(self, rewrite: _Rewrite, work: asyncio.Future[None]) -> None:
+    def _on_rewrite_done(self, rewrite: _Rewrite, future: asyncio.Future[None]) -> None:
         """Add the records that arrived during the rewrite, and switch to the new file. On failure, keep the old one."""
         if self._fd < 0:
             return  # The journal and the new file were closed in the meantime.
         self._rewrite = None
         try:
-            work.result()
+            future.result()
             rewrite.add_tail(self._fd, self._size_bytes)
             os.replace(rewrite.path, self._path)
         except OSError:
@@ -274,12 +278,12 @@ class Journal:
     def _start_job(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
         """Run a job in the background thread. Only one may run at a time."""
         assert self._job is None
-        work = asyncio.get_running_loop().run_in_executor(self._executor, job, *args)
-        self._job = work
-        work.add_done_callback(self._end_job)
-        return work
+        future = asyncio.get_running_loop().run_in_executor(self._executor, job, *args)
+        self._job = future
+        future.add_done_callback(self._on_job_done)
+        return future
 
-    def _end_job(self, _work: asyncio.Future[None]) -> None:
+    def _on_job_done(self, _future: asyncio.Future[None]) -> None:
         self._job = None
 
 
@@ -305,11 +309,11 @@ class _Rewrite:
 
     def add_tail(self, old_fd: int, end_bytes: int) -> None:
         """Copy the records that were appended to the old file during the rewrite. Raises OSError."""
-        at = self._old_bytes
-        while at < end_bytes:
-            data = os.pread(old_fd, min(COPY_BYTES, end_bytes - at), at)
+        offset = self._old_bytes
+        while offset < end_bytes:
+            data = os.pread(old_fd, min(COPY_CHUNK_BYTES, end_bytes - offset), offset)
             self._write(data)
-            at += len(data)
+            offset += len(data)
 
     def discard(self) -> None:
         """Close and delete the new file, leaving the old journal in place."""
@@ -320,13 +324,13 @@ class _Rewrite:
             self.path.unlink()
 
     def _write(self, data: bytes) -> None:
-        _write(self.fd, data)
+        _write_all(self.fd, data)
         self.size_bytes += len(data)
 
 
-def _read(path: Path) -> tuple[_Content, int, Ending]:
+def _replay(path: Path) -> tuple[_JournalState, int, Ending]:
     """Replay the journal. Return its state, the number of valid bytes, and what follows them."""
-    live = _Content()
+    state = _JournalState()
     with path.open("rb") as file:
         records = RecordReader(file)
         for body in records:
@@ -336,29 +340,29 @@ def _read(path: Path) -> tuple[_Content, int, Ending]:
                 records.reject()
                 break
             if change.is_fresh:
-                live = _Content()
-            live.apply(change)
-    return live, records.good_bytes, records.ending
+                state = _JournalState()
+            state.apply(change)
+    return state, records.valid_bytes, records.ending
 
 
-def _set_aside(path: Path, from_byte: int) -> Damage:
+def _quarantine_tail(path: Path, from_byte: int) -> JournalDamage:
     """Durably copy everything from `from_byte` onward to `PATH.damaged`."""
     target = path.with_name(path.name + ".damaged")
     size_bytes = 0
-    with path.open("rb") as source, open(target, "wb", opener=_open_private) as copy:
+    with path.open("rb") as source, open(target, "wb", opener=_open_private) as destination:
         source.seek(from_byte)
-        while chunk := source.read(COPY_BYTES):
-            size_bytes += copy.write(chunk)
-        copy.flush()
-        os.fsync(copy.fileno())
-    return Damage(target, size_bytes)
+        while chunk := source.read(COPY_CHUNK_BYTES):
+            size_bytes += destination.write(chunk)
+        destination.flush()
+        os.fsync(destination.fileno())
+    return JournalDamage(target, size_bytes)
 
 
 def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _write(fd: int, data: bytes) -> None:
+def _write_all(fd: int, data: bytes) -> None:
     """Write all of `data`, usually in a single system call."""
     written = os.write(fd, data)
     while written < len(data):

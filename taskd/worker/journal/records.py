@@ -15,7 +15,7 @@ from typing import BinaryIO
 MAGIC = b"TASKDJ2\n"  # The digit is the format version.
 
 _HEADER = struct.Struct(">III")  # body length, body CRC-32, CRC-32 of the previous eight bytes
-_LENGTH_AND_SUM = struct.Struct(">II")
+_LENGTH_AND_CHECKSUM = struct.Struct(">II")
 _CHUNK_BYTES = 1 << 20
 
 
@@ -27,9 +27,9 @@ class Ending(Enum):
     DAMAGED = "corrupted data"
 
 
-def pack(body: bytes) -> bytes:
+def pack_record(body: bytes) -> bytes:
     """Prefix a body of at most 4 GiB with its record header."""
-    start = _LENGTH_AND_SUM.pack(len(body), zlib.crc32(body))
+    start = _LENGTH_AND_CHECKSUM.pack(len(body), zlib.crc32(body))
     return b"".join((start, zlib.crc32(start).to_bytes(4), body))
 
 
@@ -41,7 +41,7 @@ class RecordReader:
     """
 
     def __init__(self, file: BinaryIO) -> None:
-        self.good_bytes = 0
+        self.valid_bytes = 0
         self.ending = Ending.CLEAN
         self._file = file
 
@@ -52,20 +52,20 @@ class RecordReader:
             if magic:
                 self._set_ending(is_torn=MAGIC.startswith(magic))
             return
-        self.good_bytes = len(MAGIC)
+        self.valid_bytes = len(MAGIC)
         while header := self._file.read(_HEADER.size):
             if len(header) < _HEADER.size:
                 return self._set_ending(is_torn=True)
-            length, body_sum, header_sum = _HEADER.unpack(header)
-            if zlib.crc32(header[: _LENGTH_AND_SUM.size]) != header_sum:
+            length, body_checksum, header_checksum = _HEADER.unpack(header)
+            if zlib.crc32(header[: _LENGTH_AND_CHECKSUM.size]) != header_checksum:
                 return self._set_ending(is_torn=False)
             body = self._file.read(length)
             if len(body) < length:
                 return self._set_ending(is_torn=True)
-            if zlib.crc32(body) != body_sum:
+            if zlib.crc32(body) != body_checksum:
                 return self._set_ending(is_torn=False)
             yield body
-            self.good_bytes += len(header) + length
+            self.valid_bytes += len(header) + length
 
     def reject(self) -> None:
         """Mark the last yielded record as damaged. The caller must then stop iterating."""
@@ -74,7 +74,7 @@ class RecordReader:
     def _set_ending(self, *, is_torn: bool) -> None:
         """Classify the invalid bytes after the last good record as a torn write or as damage."""
         # After a machine crash, a file can end with zeros that were never written.
-        self.ending = Ending.TORN if is_torn or self._is_zero_from(self.good_bytes) else Ending.DAMAGED
+        self.ending = Ending.TORN if is_torn or self._is_zero_from(self.valid_bytes) else Ending.DAMAGED
 
     def _is_zero_from(self, offset: int) -> bool:
         self._file.seek(offset)

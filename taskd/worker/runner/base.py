@@ -17,8 +17,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encodable, encode, error_info
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.spec import ArrayTask, ErrorInfo, Outcome, Report, encode, error_info, escape_surrogates
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
@@ -65,7 +65,7 @@ class TaskRunner(Protocol):
     async def open(self) -> None:
         """Initialize the runner. Raises OSError if the machine does not allow it."""
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         """Start these attempts now. The core has already checked that slots are free."""
 
     def terminate(self, key: AttemptKey) -> None:
@@ -90,7 +90,7 @@ class WorkerContext(Struct, frozen=True):
     worker: str  # this worker's store ID, 32 hex digits
     runs_as_submitter: bool = False  # Commands run as the users who submitted them.
 
-    def environment(self, key: AttemptKey, entry: Entry | None) -> dict[str, str]:
+    def environment(self, key: AttemptKey, array_task: ArrayTask | None) -> dict[str, str]:
         """Return the environment variables that identify an attempt."""
         variables = {
             "TASKD_TASK_ID": key.task_text,
@@ -98,17 +98,17 @@ class WorkerContext(Struct, frozen=True):
             "TASKD_FENCE": key.fence,
             "TASKD_SOCKET": self.socket,
         }
-        return variables if entry is None else variables | entry.variables()
+        return variables if array_task is None else variables | array_task.variables()
 
 
 def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
     """Return the daemon's environment variables that match the `inherited` patterns. PATH is always set."""
-    kept = {}
+    variables = {}
     for name, value in os.environ.items():
         if _matches_any(name, inherited) and not _matches_any(name, NEVER_INHERITED):
-            kept[name] = value
-    kept.setdefault("PATH", PATH_DEFAULT)
-    return kept
+            variables[name] = value
+    variables.setdefault("PATH", PATH_DEFAULT)
+    return variables
 
 
 def handler_environment() -> dict[str, str]:
@@ -116,11 +116,11 @@ def handler_environment() -> dict[str, str]:
 
     Handlers get more than commands do, because their code belongs to the worker's operator.
     """
-    kept = {}
+    variables = {}
     for name, value in os.environ.items():
         if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value):
-            kept[name] = value
-    return kept
+            variables[name] = value
+    return variables
 
 
 def _matches_any(name: str, patterns: Sequence[str]) -> bool:
@@ -129,10 +129,10 @@ def _matches_any(name: str, patterns: Sequence[str]) -> bool:
 
 def _is_unicode(text: str) -> bool:
     """Whether the text is free of surrogates, which Python uses for bytes that are not valid UTF-8."""
-    return encodable(text) == text
+    return escape_surrogates(text) == text
 
 
-def ended(
+def attempt_ended(
     key: AttemptKey, outcome: Outcome, report: Report, started_utc: float = 0.0, ended_utc: float | None = None
 ) -> AttemptEnded:
     """Build the message that reports a finished attempt.
@@ -142,38 +142,38 @@ def ended(
     return AttemptEnded(key, int(outcome), started_utc, time.time() if ended_utc is None else ended_utc, encode(report))
 
 
-def not_started(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:
+def spawn_failed(key: AttemptKey, error: ErrorInfo) -> AttemptEnded:
     """Build the message for an attempt that failed to start."""
-    return ended(key, Outcome.SPAWN_FAILED, Report(error=error))
+    return attempt_ended(key, Outcome.SPAWN_FAILED, Report(error=error))
 
 
-def say(level: int, event: str, **fields: object) -> None:
+def log_runner_event(level: int, event: str, **fields: object) -> None:
     """Log a structured event."""
     logging.getLogger("taskd").log(level, event, extra={"fields": fields})
 
 
-class EndBuffer:
+class OutcomeBuffer:
     """Collects a runner's finished attempts and reports them in one batch per event loop iteration."""
 
     def __init__(self, on_progress: OnProgress) -> None:
         self._on_progress = on_progress
-        self._ended: list[AttemptEnded] = []
+        self._pending: list[AttemptEnded] = []
 
     def add(self, attempt: AttemptEnded) -> None:
-        if not self._ended:
+        if not self._pending:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._ended.append(attempt)
+        self._pending.append(attempt)
 
-    def lacks_files(self, key: AttemptKey, error: OSError) -> None:
+    def add_file_error(self, key: AttemptKey, error: OSError) -> None:
         """Report an attempt that failed to start because the worker could not create or open its files."""
-        self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot create the task's files: {error}")))
+        self.add(spawn_failed(key, error_info(MACHINE_ERROR, f"the worker cannot create the task's files: {error}")))
 
     def close(self) -> None:
         """Report all buffered outcomes now."""
         self._flush()
 
     def _flush(self) -> None:
-        if self._ended:
-            batch = self._ended
-            self._ended = []
+        if self._pending:
+            batch = self._pending
+            self._pending = []
             self._on_progress([], batch)

@@ -25,18 +25,18 @@ from functools import partial
 import msgspec
 
 from taskd.util.ipc.frames import READ_BYTES, FrameStream, take_frames
-from taskd.util.system.own_thread import in_own_thread
+from taskd.util.system.dedicated_thread import run_in_new_thread
 
 # Raised by the decoders for malformed messages, and by `take_frames` for oversized frames.
-UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
+DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
 
 
 def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:
     """Create a non-blocking, send-only socket. Return it with the descriptor of its other end. Raises OSError."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
-    ours.shutdown(socket.SHUT_RD)
-    ours.setblocking(False)
-    return ours, theirs.detach()
+    local, remote = socket.socketpair(socket.AF_UNIX, kind)
+    local.shutdown(socket.SHUT_RD)
+    local.setblocking(False)
+    return local, remote.detach()
 
 
 class RequestSocket:
@@ -46,24 +46,24 @@ class RequestSocket:
     """
 
     def __init__(self) -> None:
-        connection, their_end = sending_socket(socket.SOCK_STREAM)
-        self._their_socket = socket.socket(fileno=their_end)  # kept for `close`
+        connection, child_fd = sending_socket(socket.SOCK_STREAM)
+        self._child_socket = socket.socket(fileno=child_fd)  # kept for `close`
         try:
-            self.their_end = os.dup(their_end)
+            self.child_fd = os.dup(child_fd)
         except OSError:
             connection.close()
-            self._their_socket.close()
+            self._child_socket.close()
             raise
         self._stream = FrameStream(connection)
         self._loop = asyncio.get_running_loop()
         self._is_flush_scheduled = False
-        self._waits_until_writable = False
-        self._is_ending = False
+        self._is_waiting_for_writable = False
+        self._is_shutdown_requested = False
 
     @property
-    def is_unread(self) -> bool:
+    def has_unread_data(self) -> bool:
         """Whether the process has not yet read everything that was sent to it."""
-        if self._stream.is_behind:
+        if self._stream.has_unsent_data:
             return True
         # TIOCOUTQ returns a C int that is nonzero while sent data is still in the kernel's buffer.
         return self._stream.fileno() >= 0 and any(fcntl.ioctl(self._stream.fileno(), termios.TIOCOUTQ, bytes(4)))
@@ -78,9 +78,9 @@ class RequestSocket:
         self._stream.send(body, descriptors)
         self._flush_soon()
 
-    def end_sending(self) -> None:
+    def shutdown_write(self) -> None:
         """Signal EOF to the process after all queued frames have been sent."""
-        self._is_ending = True
+        self._is_shutdown_requested = True
         self._flush_soon()
 
     def close(self) -> None:
@@ -90,20 +90,20 @@ class RequestSocket:
         kernel counts against the limit of the worker's user. Closing alone would not free them if the process passed
         its end to another process that keeps running.
         """
-        if self._waits_until_writable:
-            self._waits_until_writable = False
+        if self._is_waiting_for_writable:
+            self._is_waiting_for_writable = False
             self._loop.remove_writer(self._stream.fileno())
         if self._stream.fileno() < 0:
             return
-        is_unread = self.is_unread
+        has_unread_data = self.has_unread_data
         self._stream.close()
-        if is_unread:
-            in_own_thread(partial(_drain, self._their_socket))  # The process may hold the lock that a read needs.
+        if has_unread_data:
+            run_in_new_thread(partial(_drain, self._child_socket))  # The process may hold the lock that a read needs.
         else:
-            self._their_socket.close()
+            self._child_socket.close()
 
     def _flush_soon(self) -> None:
-        if not self._is_flush_scheduled and not self._waits_until_writable:
+        if not self._is_flush_scheduled and not self._is_waiting_for_writable:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
@@ -114,16 +114,16 @@ class RequestSocket:
             return
         try:
             self._stream.flush()
-            if self._is_ending and not self._stream.is_behind:
-                self._stream.end_sending()
+            if self._is_shutdown_requested and not self._stream.has_unsent_data:
+                self._stream.shutdown_write()
         except OSError:  # The process will see EOF, if it is still reading, and exit.
             self.close()
             return
-        if self._stream.is_behind and not self._waits_until_writable:
+        if self._stream.has_unsent_data and not self._is_waiting_for_writable:
             self._loop.add_writer(self._stream.fileno(), self._flush)
-        elif self._waits_until_writable and not self._stream.is_behind:
+        elif self._is_waiting_for_writable and not self._stream.has_unsent_data:
             self._loop.remove_writer(self._stream.fileno())
-        self._waits_until_writable = self._stream.is_behind
+        self._is_waiting_for_writable = self._stream.has_unsent_data
 
 
 def _drain(connection: socket.socket) -> None:
@@ -133,7 +133,7 @@ def _drain(connection: socket.socket) -> None:
             pass
 
 
-class AnswerPipe:
+class ResponsePipe:
     """Reads the frames that a process sends. Raises OSError. The caller owns `child_fd`.
 
     Args:
@@ -141,16 +141,16 @@ class AnswerPipe:
         on_decode_error: Called after such an error, at which point reading stops.
     """
 
-    def __init__(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> None:
-        self._descriptor, self.their_end = os.pipe2(os.O_CLOEXEC)
+    def __init__(self, on_frame: Callable[[bytes], None], on_decode_error: Callable[[], None]) -> None:
+        self._descriptor, self.child_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._descriptor, False)
         self._on_frame = on_frame
-        self._on_unreadable = on_unreadable
+        self._on_decode_error = on_decode_error
         self._received = bytearray()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._descriptor, self._read)
 
-    def read_rest(self) -> None:
+    def read_remaining(self) -> None:
         """Read whatever the process sent before it exited, without blocking."""
         while self._descriptor >= 0 and self._read():
             pass
@@ -175,7 +175,7 @@ class AnswerPipe:
             for frame in take_frames(self._received):
                 if self._descriptor >= 0:
                     self._on_frame(frame)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             self.close()
-            self._on_unreadable()
+            self._on_decode_error()
         return True

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
+from taskd.core.effects import AbortDelivery, ConnectStream, LaunchRequest, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.arrays import short_id
 from taskd.core.tasks.spec import (
@@ -38,32 +38,33 @@ from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.util.ipc.frames import close_all
 from taskd.util.system.programs import SHELL
-from taskd.worker.runner.base import EndBuffer, OnProgress, WorkerContext, ended
+from taskd.worker.runner.base import OnProgress, OutcomeBuffer, WorkerContext, attempt_ended
 from taskd.worker.runner.output.capture import Capture
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.output.printed_result import with_printed_result
 from taskd.worker.runner.output.retention import OutputAuthor
-from taskd.worker.runner.start_message import command_line, start_message
+from taskd.worker.runner.start_message import build_command_line, start_message
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.messages import (
     CommandLine,
     EnterProcess,
-    ProcessBegan,
-    ProcessEnded,
+    ProcessExited,
+    ProcessStarted,
     SignalProcess,
 )
-from taskd.worker.supervisor.private_directories import owner_digest
+from taskd.worker.supervisor.scratch_directories import owner_digest
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
-CLOSE_S_MAX = 15.0
+CLOSE_TIMEOUT_S = 15.0
 # Python buffers output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
-_NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form comes from `python -m`.
-_DENIED = re.compile(rb"[Pp]ermission denied")
+# The second form comes from `python -m`.
+_MISSING_MODULE_PATTERN = re.compile(rb"ModuleNotFoundError: |: No module named ")
+_PERMISSION_DENIED_PATTERN = re.compile(rb"[Pp]ermission denied")
 
 
-class Note(Struct, array_like=True, frozen=True):
+class RecoveryNote(Struct, array_like=True, frozen=True):
     """What a restarted worker needs to know about an attempt. Contains no secrets."""
 
     key: AttemptKey
@@ -73,7 +74,7 @@ class Note(Struct, array_like=True, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_note = msgspec.msgpack.Decoder(Note).decode
+_decode_note = msgspec.msgpack.Decoder(RecoveryNote).decode
 
 
 class CommandRunner:
@@ -88,10 +89,10 @@ class CommandRunner:
         files: tuple[str, str],
     ) -> None:
         """`files` is the file server's socket path and the secret that signs task keys."""
-        self.keeps_tasks = False  # If True, commands keep running after `close`.
+        self.should_keep_tasks = False  # If True, commands keep running after `close`.
         self._context = context
         self._on_progress = on_progress
-        self._end_buffer = EndBuffer(on_progress)
+        self._outcome_buffer = OutcomeBuffer(on_progress)
         self._output = output
         self._files = files
         self._supervisor = supervisor
@@ -103,14 +104,14 @@ class CommandRunner:
         self._failure_hints: dict[str, dict[re.Pattern[bytes], str]] = {}
         # Fencing tokens of attempts whose last line of output may be their result.
         self._fences_with_printed_result: set[str] = set()
-        self._all_ended: asyncio.Future[None] | None = None  # awaited by close
+        self._all_finished: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
         self._loop = asyncio.get_running_loop()
 
-    def start(self, begins: list[Begin]) -> None:
-        for begin in begins:
-            self.start_with_files(begin, ())
+    def start(self, requests: list[LaunchRequest]) -> None:
+        for request in requests:
+            self.start_with_files(request, ())
 
     def terminate(self, key: AttemptKey) -> None:
         """Ask the attempt's processes to exit: see worker/supervisor/shim/termination.py."""
@@ -122,7 +123,7 @@ class CommandRunner:
         if (name := key.fence) in self._running:
             self._supervisor.kill(name)
 
-    def end_delivery(self, effect: EndDelivery) -> None:
+    def end_delivery(self, effect: AbortDelivery) -> None:
         """Kill the attempt without waiting for its result upload to finish."""
         if (name := effect.key.fence) in self._running:
             self._supervisor.kill(name, effect.reason)
@@ -142,45 +143,49 @@ class CommandRunner:
 
     async def close(self) -> None:
         """Kill and wait for the running commands unless `should_keep_tasks` is set, then report all outcomes."""
-        if not self.keeps_tasks:
+        if not self.should_keep_tasks:
             for capture in tuple(self._running.values()):
-                self.end_delivery(EndDelivery(capture.key, "its worker stopped"))
+                self.end_delivery(AbortDelivery(capture.key, "its worker stopped"))
             if self._running:
-                self._all_ended = self._loop.create_future()
-                await asyncio.wait([self._all_ended], timeout=CLOSE_S_MAX)
+                self._all_finished = self._loop.create_future()
+                await asyncio.wait([self._all_finished], timeout=CLOSE_TIMEOUT_S)
             for name in tuple(self._running):
                 self.on_lost(name, error_info("Unkillable", "it was killed but has not exited"))
-        self._end_buffer.close()
+        self._outcome_buffer.close()
 
-    def written_down(self, attempts: list[AttemptEnded]) -> None:
+    def on_journaled(self, attempts: list[AttemptEnded]) -> None:
         """Release the output files and supervisor records of attempts whose outcomes are now journaled."""
-        captures = [capture for end in attempts if (capture := self._awaiting_journal.pop(end.key, None)) is not None]
+        captures = [
+            capture
+            for outcome_message in attempts
+            if (capture := self._awaiting_journal.pop(outcome_message.key, None)) is not None
+        ]
         for capture in captures:
             self._output.release(capture)
         if captures:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
-    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+    def start_with_files(self, request: LaunchRequest, stored: Sequence[int]) -> None:
         """Create an attempt's output files and ask the supervisor to start its command.
 
         `stored` holds the descriptors of its archives, followed by that of TASKD_INPUTS, if any. The caller closes
         them.
         """
-        key = begin.key
-        spec = begin.spec
+        key = request.key
+        spec = request.spec
         files: list[int] = []
         try:
-            line = self._command_line(key, spec)
-            message = start_message(key.fence, spec, line, stored, self._context)
+            command = self._command_line(key, spec)
+            message = start_message(key.fence, spec, command, stored, self._context)
             for descriptor in stored:
                 files.append(os.dup(descriptor))
-            capture, streams = self._output.begin(key)
+            capture, streams = self._output.start_capture(key)
         except OSError as error:
             close_all(files)
-            self._end_buffer.lacks_files(key, error)
+            self._outcome_buffer.add_file_error(key, error)
             return
         files = streams + files
-        capture.keeps_short = _may_drop_report(spec)
+        capture.should_keep_short_output = _may_drop_report(spec)
         capture.author = OutputAuthor(owner_digest(spec.owner, spec.origin))
         self._running[key.fence] = capture
         if _prints_result(spec):
@@ -190,10 +195,10 @@ class CommandRunner:
             message,
             descriptors=len(files),
             is_command=True,
-            note=_encode(note(key, spec)),
+            note=_encode(make_recovery_note(key, spec)),
             timeout_s=spec.timeout_s,
             returns_files=spec.returns_files,
-            directory=_directory_of(key, spec),
+            directory=_choose_directory(key, spec),
             chain=plan.chain if plan is not None else "",
             is_fallback=plan is not None and plan.is_fallback,
             term_delay_s=spec.term_delay_s,
@@ -201,8 +206,8 @@ class CommandRunner:
             is_exec=spec.exec_of is not None,
         )
         self._failure_hints[key.fence] = {
-            _NO_MODULE: _advice_for_missing_module(spec),
-            _DENIED: _advice_for_denied_access(spec, line),
+            _MISSING_MODULE_PATTERN: _advice_for_missing_module(spec),
+            _PERMISSION_DENIED_PATTERN: _advice_for_denied_access(spec, command),
         }
         self._supervisor.start(message, self, files)
 
@@ -222,41 +227,57 @@ class CommandRunner:
                 project=files.project,
                 resume=files.plan,
                 after_files=files.after_files,
-                names=files.needed,
-                is_entry=spec.entry is not None,
+                names=files.required_archives,
+                is_array_task=spec.array_task is not None,
             )
         argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
-        line = command_line(spec, argv, transfer, self._context, self._supervisor)
-        variables = {**DEFAULT_VARIABLES, **line.environment, **self._context.environment(key, spec.entry)}
-        return structs.replace(line, environment=variables)
+        command = build_command_line(spec, argv, transfer, self._context, self._supervisor)
+        variables = {**DEFAULT_VARIABLES, **command.environment, **self._context.environment(key, spec.array_task)}
+        return structs.replace(command, environment=variables)
 
     # -- Recovery after a worker restart -------------------------------------------------------------------------------
 
     def resume(self) -> list[RunningAttempt]:
         """Adopt the attempts that a previous worker process started, including those that have since finished."""
-        found = []
-        for name, (kept, started_utc) in held_notes(self._supervisor).items():
-            self._running[name] = self._output.resumed(kept.key)
-            self._running[name].keeps_short = _may_drop_report(kept.spec)
-            self._running[name].author = OutputAuthor(owner_digest(kept.spec.owner, kept.spec.origin))
-            if _prints_result(kept.spec):
+        attempts = []
+        for name, (recovery_note, started_utc) in load_recovery_notes(self._supervisor).items():
+            self._running[name] = self._output.resume_capture(recovery_note.key)
+            self._running[name].should_keep_short_output = _may_drop_report(recovery_note.spec)
+            self._running[name].author = OutputAuthor(owner_digest(recovery_note.spec.owner, recovery_note.spec.origin))
+            if _prints_result(recovery_note.spec):
                 self._fences_with_printed_result.add(name)
             self._supervisor.resume(name, self)
-            ran_s = time.time() - started_utc if kept.started_at is None else time.monotonic() - kept.started_at
-            found.append(RunningAttempt(kept.key, kept.spec, started_utc, ran_s))
-        return found
+            ran_s = (
+                time.time() - started_utc
+                if recovery_note.started_at is None
+                else time.monotonic() - recovery_note.started_at
+            )
+            attempts.append(RunningAttempt(recovery_note.key, recovery_note.spec, started_utc, ran_s))
+        return attempts
 
     # -- Supervisor callbacks ------------------------------------------------------------------------------------------
 
-    def on_began(self, began: ProcessBegan) -> None:
+    def on_started(self, start_event: ProcessStarted) -> None:
         """Report that the attempt started or made progress."""
-        if (capture := self._running.get(began.name)) is not None:
-            started = AttemptStarted(capture.key, began.started_utc, began.progress, began.copies, began.memory_bytes)
+        if (capture := self._running.get(start_event.name)) is not None:
+            started = AttemptStarted(
+                capture.key,
+                start_event.started_utc,
+                start_event.progress,
+                start_event.snapshots,
+                start_event.memory_bytes,
+            )
             self._on_progress([started], [])
 
-    def on_ended(self, end: ProcessEnded) -> None:
+    def on_exited(self, outcome_message: ProcessExited) -> None:
         """Finish the attempt with the outcome reported by the supervisor."""
-        self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_utc, end.ended_utc)
+        self._finish(
+            outcome_message.name,
+            Outcome(outcome_message.outcome),
+            decode_report(outcome_message.report),
+            outcome_message.started_utc,
+            outcome_message.ended_utc,
+        )
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """Finish the attempt as lost, because the supervisor will never report its outcome."""
@@ -271,7 +292,7 @@ class CommandRunner:
         capture = self._running.pop(name)
         if started_utc and ended_utc is not None:
             capture.author = capture.author._replace(ran_s=ended_utc - started_utc)
-        report = structs.replace(report, **capture.end()._asdict())
+        report = structs.replace(report, **capture.finish()._asdict())
         for stream, error in capture.errors.items():
             warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
             report = structs.replace(report, warnings=(*report.warnings, warning))
@@ -286,16 +307,16 @@ class CommandRunner:
             if advice and report.exit_code and symptom.search(report.stderr_tail):
                 report = structs.replace(report, warnings=(*report.warnings, advice))
         self._awaiting_journal[capture.key] = capture
-        self._end_buffer.add(ended(capture.key, outcome, report, started_utc, ended_utc))
-        if self._all_ended is not None and not self._running and not self._all_ended.done():
-            self._all_ended.set_result(None)
+        self._outcome_buffer.add(attempt_ended(capture.key, outcome, report, started_utc, ended_utc))
+        if self._all_finished is not None and not self._running and not self._all_finished.done():
+            self._all_finished.set_result(None)
 
 
 def _resume_plan_of(spec: TaskSpec) -> ResumePlan | None:
     return spec.files.plan if spec.files is not None else None
 
 
-def _directory_of(key: AttemptKey, spec: TaskSpec) -> str:
+def _choose_directory(key: AttemptKey, spec: TaskSpec) -> str:
     """Choose an attempt's scratch directory, identified by the fencing token of the attempt that created it.
 
     `taskd exec` and resumed tasks reuse an earlier attempt's directory. Other commands get a new one, unless their
@@ -317,7 +338,7 @@ def _may_drop_report(spec: TaskSpec) -> bool:
 
 def _prints_result(spec: TaskSpec) -> bool:
     """Whether the last line of stdout may be the task's result, as it is for array tasks with parameters."""
-    return spec.entry is not None and bool(spec.entry.parameters)
+    return spec.array_task is not None and bool(spec.array_task.parameters)
 
 
 def _advice_for_missing_module(spec: TaskSpec) -> str:
@@ -333,15 +354,15 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
     return "a Python module is missing on the worker. To send your project with its packages, add --project"
 
 
-def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
+def _advice_for_denied_access(spec: TaskSpec, command: CommandLine) -> str:
     """Return the advice for a task that fails with "Permission denied", or "" if there is none.
 
     The denied file is unknown, so this lists every way in which the task has fewer permissions than its owner.
     """
     differences = []
-    if line.files is not None and line.files.data:
+    if command.files is not None and command.files.data:
         differences.append("--data is read-only: if the command writes there, use --send instead")
-    if not line.runs_as_submitter:
+    if not command.runs_as_submitter:
         differences.append(
             f"the task ran as a user other than {spec.owner}: if it needs your files, use --send and --fetch, "
             'or see "Tasks that run as you" in docs/how-to/users-and-permissions.md'
@@ -349,7 +370,7 @@ def _advice_for_denied_access(spec: TaskSpec, line: CommandLine) -> str:
     return ". Also, ".join(differences)
 
 
-def note(key: AttemptKey, spec: TaskSpec) -> Note:
+def make_recovery_note(key: AttemptKey, spec: TaskSpec) -> RecoveryNote:
     """Build the note that the supervisor stores so that a restarted worker can adopt this attempt.
 
     The spec is reduced to what that worker needs. User variables and parameter values are omitted, because a note must
@@ -359,10 +380,10 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
     for name, value in spec.env.items():
         if name.startswith(WORKER_VARIABLES) and name != INPUTS_VARIABLE:  # The command has a copy of the inputs.
             env[name] = value
-    entry = None
-    if spec.entry is not None and spec.entry.parameters:
-        entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))
-    kept = TaskSpec(
+    array_task = None
+    if spec.array_task is not None and spec.array_task.parameters:
+        array_task = structs.replace(spec.array_task, parameters=dict.fromkeys(spec.array_task.parameters, ""))
+    reduced_spec = TaskSpec(
         spec.type,
         owner=spec.owner,
         origin=spec.origin,
@@ -370,13 +391,13 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
         grace_s=spec.grace_s,
         retries=spec.retries,
         env=env,
-        entry=entry,
+        array_task=array_task,
         exclusive=spec.exclusive,
         files=FilesSpec(resume=True) if spec.resumes else None,
     )
-    return Note(key, kept, time.monotonic())
+    return RecoveryNote(key, reduced_spec, time.monotonic())
 
 
-def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
+def load_recovery_notes(supervisor: SupervisorClient) -> dict[str, tuple[RecoveryNote, float]]:
     """Return the note and start time of each attempt that a previous worker left with the supervisor, by name."""
     return {name: (_decode_note(held.note), held.started_utc) for name, held in supervisor.held.items()}

@@ -13,13 +13,14 @@ from taskd.files.directory_query import FileQuery
 from taskd.files.keys import task_key
 from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.messages import ProcessBegan, ProcessEnded, ReadRequest, StartProcess, encode
+from taskd.worker.supervisor.messages import ProcessExited, ProcessStarted, ReadRequest, StartProcess, encode
 
-PART_BYTES = 64 << 10
+RECEIVE_BYTES = 64 << 10
 
 
 class DirectoryReader:
-    """Runs a shim that reads one directory (worker/supervisor/shim/reader.py). Uses no slot. Implements ProcessOwner.
+    """Runs a shim that reads one directory (worker/supervisor/shim/reader.py). Uses no slot. Implements
+    ProcessListener.
 
     Args:
         files: The file server's socket path and the secret that signs task keys.
@@ -27,37 +28,37 @@ class DirectoryReader:
     """
 
     def __init__(
-        self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str], on_end: Callable[[], None]
+        self, context: WorkerContext, supervisor: SupervisorClient, files: tuple[str, str], on_done: Callable[[], None]
     ) -> None:
         self._context = context
         self._supervisor = supervisor
         self._files = files
         self._name = f"reader-{secrets.token_hex(8)}"
         self._error: asyncio.Future[ErrorInfo | None] = asyncio.get_running_loop().create_future()
-        self._error.add_done_callback(lambda _: on_end())
+        self._error.add_done_callback(lambda _: on_done())
 
-    async def ask(self, query: FileQuery) -> bytes:
+    async def run_query(self, query: FileQuery) -> bytes:
         """Start the shim with this query and return its response, a msgpack-encoded FoundFiles.
 
         Raises NotFound if the directory is gone, and Unavailable on any other failure.
         """
         try:
-            ours, theirs = socket.socketpair()
-        except OSError as problem:
+            local, remote = socket.socketpair()
+        except OSError as socket_error:
             self._error.set_result(None)
-            raise Unavailable(str(problem)) from None
-        answer = bytearray()
-        with ours:
-            ours.setblocking(False)
-            self._supervisor.start(self._start_message(query), self, [theirs.detach()])
+            raise Unavailable(str(socket_error)) from None
+        response = bytearray()
+        with local:
+            local.setblocking(False)
+            self._supervisor.start(self._start_message(query), self, [remote.detach()])
             try:
-                while part := await asyncio.get_running_loop().sock_recv(ours, PART_BYTES):
-                    answer += part
+                while chunk := await asyncio.get_running_loop().sock_recv(local, RECEIVE_BYTES):
+                    response += chunk
             except asyncio.CancelledError:
                 self._supervisor.kill(self._name)
                 raise
-        if answer:
-            return bytes(answer)
+        if response:
+            return bytes(response)
         error = await asyncio.shield(self._error) or ErrorInfo("", "the worker is stopping")
         raise (NotFound if error.type == DIRECTORY_GONE else Unavailable)(error.message)
 
@@ -74,11 +75,11 @@ class DirectoryReader:
             directory=directory.fence,
         )
 
-    def on_began(self, began: ProcessBegan) -> None:
+    def on_started(self, start_event: ProcessStarted) -> None:
         """No-op: only the shim's response and exit matter."""
         pass
 
-    def on_ended(self, ended: ProcessEnded) -> None:
+    def on_exited(self, ended: ProcessExited) -> None:
         """Record the shim's error, if any, for `run_query`. This also triggers `on_done`."""
         self._error.set_result(decode_report(ended.report).error)
 

@@ -32,7 +32,7 @@ from msgspec import Meta, Struct
 from multidict import CIMultiDict
 from yarl import URL
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import (
     LATE_SUCCESS,
     RESULT_BYTES_MAX,
@@ -44,15 +44,15 @@ from taskd.core.tasks.spec import (
     TaskSpec,
     error_info,
 )
-from taskd.errors import NO_ANSWER_TYPE
+from taskd.errors import NO_RESPONSE_TYPE
 from taskd.protocol.messages import AttemptKey, AttemptStarted, id_text
-from taskd.util.formats.urls import public_url
-from taskd.util.formats.values import retry_after_s
+from taskd.util.formats.urls import redact_http_url
+from taskd.util.formats.values import parse_retry_after_s
 from taskd.version import VERSION
-from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
-from taskd.worker.supervisor.shim.task_files import ERROR_BYTES_MAX, Fault
+from taskd.worker.runner.base import STARTED_AFTER_S, OnProgress, OutcomeBuffer, attempt_ended
+from taskd.worker.supervisor.shim.task_files import ERROR_BYTES_MAX, ReportedError
 
-CONNECT_S_MAX = 30.0
+CONNECT_TIMEOUT_S = 30.0
 CONNECTION_CHECK_S = 1.0  # How often to check the connection while no body data is arriving.
 REDIRECTS_MAX = 5
 HEADER_BYTES_MAX = 64 << 10  # per response header
@@ -61,12 +61,12 @@ DISCARDED_BYTES_MAX = 64 << 20  # How much to read of a successful response that
 RETRY_AFTER_S_MAX = 86400.0
 WARNING_CHARS_MAX = 300
 AFTER_IDS_MAX = 100  # They take 3.7 KB. By default, nginx and Apache reject a header of more than 8 KB.
-ONLY_ACCEPTED = "the service responded 202 Accepted, so taskd cannot know whether the work was done"
-NO_ANSWER = ErrorInfo(NO_ANSWER_TYPE, "the service may still be working, so a later call may overlap with this one")
+ACCEPTED_WARNING = "the service responded 202 Accepted, so taskd cannot know whether the work was done"
+NO_RESPONSE = ErrorInfo(NO_RESPONSE_TYPE, "the service may still be working, so a later call may overlap with this one")
 FINISHED_LATE = ErrorInfo(LATE_SUCCESS, "the call should have stopped, but the service finished it anyway")
 _TRACE_HEADERS = ("traceparent", "tracestate")  # W3C Trace Context. A task has them as labels.
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
-_PLAIN_CHARACTERS = string.punctuation.replace("%", "")  # Sent in headers without percent-encoding.
+_HEADER_SAFE_CHARACTERS = string.punctuation.replace("%", "")  # Sent in headers without percent-encoding.
 _HOST_NAME_CODECS = ("idna", "punycode")  # Not real charsets, and they take minutes per megabyte.
 _COMPRESSIONS = ("gzip", "deflate", "br", "zstd", "compress")
 _ACCEPTED = 202
@@ -95,20 +95,20 @@ class CallResult(Struct, frozen=True):
     warning: Annotated[str, Meta(max_length=WARNING_CHARS_MAX)] = ""
     retry_after_s: Annotated[float, Meta(ge=0, le=RETRY_AFTER_S_MAX)] | None = None
     is_sent: bool = True
-    has_answered: bool = False
+    has_responded: bool = False
     is_unavailable: bool = False
     status: int = 0
 
 
-class _FaultAnswer(Struct):
-    error: Fault
+class _ServiceErrorBody(Struct):
+    error: ReportedError
 
 
 class _RunningCall(Struct):
     """A call in progress."""
 
     task: asyncio.Task[CallResult]
-    is_by_type: bool  # The URL comes from this worker's settings, so another worker may use a different instance.
+    is_named_service: bool  # The URL comes from this worker's settings, so another worker may use a different instance.
     started_utc: float
     timer: asyncio.TimerHandle  # reports the call as started
     is_in_grace: bool = False  # The call was asked to stop.
@@ -139,7 +139,7 @@ class DirectCalls:
             # be unknown whether the request arrived.
             connector=aiohttp.TCPConnector(limit=0, force_close=True, socket_factory=_socket_with_keepalive),
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
+            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
             trust_env=False,
             auto_decompress=False,  # aiohttp does not detect a truncated stream.
             max_field_size=HEADER_BYTES_MAX,
@@ -163,22 +163,22 @@ class HttpRunner:
 
     def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
         self._on_progress = on_progress
-        self._end_buffer = EndBuffer(on_progress)
+        self._outcome_buffer = OutcomeBuffer(on_progress)
         self._calls = calls
         self._running: dict[AttemptKey, _RunningCall] = {}
 
     async def open(self) -> None:
         await self._calls.open()
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         loop = asyncio.get_running_loop()
         started_utc = time.time()
-        for begin in begins:
-            task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
-            started = AttemptStarted(begin.key, started_utc)
+        for request in requests:
+            task = asyncio.create_task(self._calls.call(request.key, request.spec))
+            started = AttemptStarted(request.key, started_utc)
             timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
-            self._running[begin.key] = _RunningCall(task, begin.spec.type != "http", started_utc, timer)
-            task.add_done_callback(partial(self._on_call_done, begin.key))
+            self._running[request.key] = _RunningCall(task, request.spec.type != "http", started_utc, timer)
+            task.add_done_callback(partial(self._on_call_done, request.key))
 
     def terminate(self, key: AttemptKey) -> None:
         """Start the grace period, but keep waiting for the response.
@@ -201,7 +201,7 @@ class HttpRunner:
             self.kill(key)
         while self._running:
             await asyncio.wait([running.task for running in self._running.values()])
-        self._end_buffer.close()
+        self._outcome_buffer.close()
         await self._calls.close()
 
     def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
@@ -209,7 +209,9 @@ class HttpRunner:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            self._end_buffer.add(ended(key, Outcome.EXCEPTION, Report(error=NO_ANSWER), running.started_utc))
+            self._outcome_buffer.add(
+                attempt_ended(key, Outcome.EXCEPTION, Report(error=NO_RESPONSE), running.started_utc)
+            )
             return
         call = task.result() if (error := task.exception()) is None else unexpected_failure(error)
         if running.is_in_grace and call.error is None:
@@ -220,11 +222,13 @@ class HttpRunner:
             error=call.error,
             warnings=warnings,
             retry_after_s=call.retry_after_s,
-            is_unavailable=call.is_unavailable and running.is_by_type,
+            is_unavailable=call.is_unavailable and running.is_named_service,
             is_final=call.status in _BAD_REQUEST,
         )
-        outcome = _outcome_of(call, is_by_type=running.is_by_type)
-        self._end_buffer.add(ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc))
+        outcome = _outcome_of(call, is_named_service=running.is_named_service)
+        self._outcome_buffer.add(
+            attempt_ended(key, outcome, report, 0.0 if outcome is Outcome.RETURNED else running.started_utc)
+        )
 
 
 def unexpected_failure(error: BaseException) -> CallResult:
@@ -232,7 +236,7 @@ def unexpected_failure(error: BaseException) -> CallResult:
     return CallResult(error=error_info(type(error).__name__, str(error)))
 
 
-def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
+def _outcome_of(call: CallResult, *, is_named_service: bool) -> Outcome:
     """Map a call's result to its attempt's outcome.
 
     `is_named_service` means that the URL comes from this worker's settings. If such a service is down, another worker's
@@ -240,22 +244,22 @@ def _outcome_of(call: CallResult, *, is_by_type: bool) -> Outcome:
     """
     if call.error is None:
         return Outcome.OK
-    if is_by_type and call.status == HTTPStatus.SERVICE_UNAVAILABLE:
+    if is_named_service and call.status == HTTPStatus.SERVICE_UNAVAILABLE:
         return Outcome.UNAVAILABLE
     if call.is_sent:
         return Outcome.EXCEPTION
     if not call.is_unavailable:
         return Outcome.SPAWN_FAILED
-    return Outcome.RETURNED if is_by_type else Outcome.EXCEPTION
+    return Outcome.RETURNED if is_named_service else Outcome.EXCEPTION
 
 
 def _socket_with_keepalive(address: tuple[Any, ...]) -> socket.socket:
     """Create a socket with TCP keepalive for a `socket.getaddrinfo` entry, so that a dead peer is detected."""
-    made = socket.socket(*address[:3])
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection = socket.socket(*address[:3])
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE:
-        made.setsockopt(socket.IPPROTO_TCP, option, value)
-    return made
+        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    return connection
 
 
 async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> CallResult:
@@ -263,39 +267,39 @@ async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec)
     assert spec.http is not None, key  # A scheduler has validated the task.
     call = spec.http
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
-    call_text = f"{call.method} {public_url(call.url)}"
-    headers = _headers(key, call, spec)
+    call_text = f"{call.method} {redact_http_url(call.url)}"
+    headers = _build_headers(key, call, spec)
     is_redirected = False
     try:
-        url = _url_as_given(call.url)
+        url = _parse_url_verbatim(call.url)
         for _ in range(REDIRECTS_MAX + 1):
             async with session.request(call.method, url, data=body, headers=headers, allow_redirects=False) as response:
                 if response.status in (call.expect_status or range(200, 300)):
-                    result = await _success(response)
+                    result = await _read_success(response)
                     is_only_accepted = response.status == _ACCEPTED and spec.type != "http"
-                    return _with_warning(result, ONLY_ACCEPTED) if is_only_accepted else result
-                if (target := _redirect(call, url, response)) is None:
-                    return await _failure(call_text, response)
+                    return _with_warning(result, ACCEPTED_WARNING) if is_only_accepted else result
+                if (target := _redirect_target(call, url, response)) is None:
+                    return await _read_failure(call_text, response)
             url, is_redirected = target, True
     except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: an invalid header or host name.
         is_connect_error = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
         return CallResult(
-            error=error_info(type(error).__name__, f"{call_text} failed: {_cause_of(error)}"),
+            error=error_info(type(error).__name__, f"{call_text} failed: {_describe_error(error)}"),
             is_sent=is_redirected or not is_connect_error,
             is_unavailable=is_connect_error or not isinstance(error, ValueError | aiohttp.ClientResponseError),
         )
     too_many = error_info("TooManyRedirects", f"{call_text}: redirected more than {REDIRECTS_MAX} times")
-    return CallResult(error=too_many, has_answered=True)
+    return CallResult(error=too_many, has_responded=True)
 
 
 def _with_warning(result: CallResult, warning: str) -> CallResult:
     return msgspec.structs.replace(result, warning="; ".join(filter(None, (warning, result.warning))))
 
 
-def _cause_of(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describe an error without its URL, which some aiohttp messages include and which may contain a secret."""
     if isinstance(error, aiohttp.ConnectionTimeoutError):
-        return f"no connection within {CONNECT_S_MAX:.0f} s"
+        return f"no connection within {CONNECT_TIMEOUT_S:.0f} s"
     if isinstance(error, aiohttp.ServerDisconnectedError):  # Its message may list the headers received so far.
         return "the service closed the connection without a complete response"
     if isinstance(error, aiohttp.ClientResponseError):
@@ -305,7 +309,7 @@ def _cause_of(error: Exception) -> str:
     return "the URL is not valid" if isinstance(error, aiohttp.InvalidURL) else str(error)
 
 
-def _url_as_given(url: str) -> URL:
+def _parse_url_verbatim(url: str) -> URL:
     """Parse a URL without normalizing its percent-escapes, because that could invalidate a signed URL.
 
     Only characters that HTTP cannot carry are escaped.
@@ -315,13 +319,13 @@ def _url_as_given(url: str) -> URL:
     return URL.build(scheme=parts.scheme, authority=URL(url).raw_authority, path=path, query_string=query, encoded=True)
 
 
-def _headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str]:
+def _build_headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str]:
     """Build the request headers: the task's own with secrets substituted, defaults, and the call's context."""
     headers = CIMultiDict(call.headers)
     secrets = spec.secrets
     if secrets:
         for name, text in call.headers.items():
-            headers[name] = SECRET_REFERENCE.sub(lambda found: secrets.get(found[1], found[0]), text)
+            headers[name] = SECRET_REFERENCE.sub(lambda match: secrets.get(match[1], match[0]), text)
     headers.setdefault("Content-Type", "application/json")
     headers.setdefault("Accept", "application/json, */*;q=0.5")
     headers["X-Taskd-Task-Id"] = key.task_text
@@ -336,16 +340,16 @@ def _headers(key: AttemptKey, call: HttpCall, spec: TaskSpec) -> CIMultiDict[str
         headers["X-Taskd-After"] = ",".join(ids) if len(ids) <= AFTER_IDS_MAX else "*"
     for name in _TRACE_HEADERS:
         if name in spec.labels:
-            headers.setdefault(name, quote(spec.labels[name], _PLAIN_CHARACTERS + " %"))
+            headers.setdefault(name, quote(spec.labels[name], _HEADER_SAFE_CHARACTERS + " %"))
     return headers
 
 
 @lru_cache(1024)
 def _percent_encoded(text: str) -> str:
-    return quote(text, _PLAIN_CHARACTERS)
+    return quote(text, _HEADER_SAFE_CHARACTERS)
 
 
-def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
+def _redirect_target(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
     """Return the redirect URL to follow, or None if there is none or it would change the request or origin."""
     keeps_request = response.status in (307, 308) or (
         response.status in (301, 302, 303) and call.method.upper() == "GET"
@@ -354,7 +358,7 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
     if not keeps_request or location is None:
         return None
     try:
-        target = _url_as_given(urljoin(str(url), location))
+        target = _parse_url_verbatim(urljoin(str(url), location))
         if target.origin() != url.origin():
             return None
     except ValueError:
@@ -362,37 +366,37 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
     return target.with_user(url.user).with_password(url.password) if url.user else target
 
 
-async def _success(response: aiohttp.ClientResponse) -> CallResult:
+async def _read_success(response: aiohttp.ClientResponse) -> CallResult:
     """Read the body of a response with an expected status, and convert it to the result.
 
     The service has done its work, so a body that cannot be stored only causes a warning.
     """
     protocol = response.connection.protocol if response.connection else None  # aiohttp drops it after the body.
-    body = await _read(response, RESULT_BYTES_MAX + 1)
+    body = await _read_body(response, RESULT_BYTES_MAX + 1)
     # Read and discard the rest, because a service may stop its work when the connection closes.
-    while response.content.total_bytes < DISCARDED_BYTES_MAX and await _next_part(response):
+    while response.content.total_bytes < DISCARDED_BYTES_MAX and await _read_chunk(response):
         pass
-    if protocol is not None and _ends_with_connection(response):
+    if protocol is not None and _is_close_delimited(response):
         # aiohttp treats such a body as complete even if the connection was reset or the service's machine died.
         error = protocol.exception()
         if isinstance(error, OSError):
             raise error
     try:
-        body = _decompressed(body, response)
+        body = _decompress(body, response)
     except zlib.error:
-        return CallResult(warning="the response was not stored because it cannot be decompressed", has_answered=True)
+        return CallResult(warning="the response was not stored because it cannot be decompressed", has_responded=True)
     result, warning = _as_json(body, response) if len(body) <= RESULT_BYTES_MAX else (body, "")
     if len(result) > RESULT_BYTES_MAX:
-        return CallResult(warning="the response was not stored because it is larger than 1 MiB", has_answered=True)
-    return CallResult(result, warning=warning, has_answered=True)
+        return CallResult(warning="the response was not stored because it is larger than 1 MiB", has_responded=True)
+    return CallResult(result, warning=warning, has_responded=True)
 
 
-def _ends_with_connection(response: aiohttp.ClientResponse) -> bool:
+def _is_close_delimited(response: aiohttp.ClientResponse) -> bool:
     """Whether the body is delimited only by the connection closing, as is common in HTTP/1.0."""
     return "Content-Length" not in response.headers and "Transfer-Encoding" not in response.headers
 
 
-def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
+def _decompress(body: bytes, response: aiohttp.ClientResponse) -> bytes:
     """Decompress the body if the server compressed it despite being asked not to. Raises zlib.error.
 
     Decompression stops at RESULT_BYTES_MAX + 1 bytes, which is enough to detect an oversized body.
@@ -402,10 +406,10 @@ def _decompressed(body: bytes, response: aiohttp.ClientResponse) -> bytes:
     if not body or not is_compressed:
         return body
     stream = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accept a gzip or zlib header
-    plain = stream.decompress(body, RESULT_BYTES_MAX + 1)
-    if len(plain) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
+    decompressed = stream.decompress(body, RESULT_BYTES_MAX + 1)
+    if len(decompressed) <= RESULT_BYTES_MAX and (not stream.eof or stream.unused_data):
         raise zlib.error("not a single complete stream")
-    return plain
+    return decompressed
 
 
 def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]:
@@ -436,59 +440,61 @@ def _charset(response: aiohttp.ClientResponse) -> str:
     return "utf-8" if charset in _HOST_NAME_CODECS else charset
 
 
-async def _failure(call_text: str, response: aiohttp.ClientResponse) -> CallResult:
+async def _read_failure(call_text: str, response: aiohttp.ClientResponse) -> CallResult:
     """Build the result for a response with an unexpected status. `call_text` describes the call."""
     return CallResult(
-        error=await _error(call_text, response),
-        retry_after_s=_wanted_wait_s(response),
-        has_answered=True,
+        error=await _read_error(call_text, response),
+        retry_after_s=_retry_after_s(response),
+        has_responded=True,
         is_unavailable=response.status in _UNAVAILABLE,
         status=response.status,
     )
 
 
-async def _error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
+async def _read_error(call_text: str, response: aiohttp.ClientResponse) -> ErrorInfo:
     """Describe a failed response using the service's JSON error, or else its status and an excerpt of the body."""
     try:
-        body = _decompressed(await _read(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
+        body = _decompress(await _read_body(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
     except (aiohttp.ClientError, OSError, zlib.error):
         body = b""  # Only the status is reported.
-    fault = Fault()
+    service_error = ReportedError()
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        fault = msgspec.json.decode(body, type=_FaultAnswer).error
-    if fault.message:
-        return error_info(fault.type or "ServiceError", fault.message, fault.traceback)
+        service_error = msgspec.json.decode(body, type=_ServiceErrorBody).error
+    if service_error.message:
+        return error_info(service_error.type or "ServiceError", service_error.message, service_error.traceback)
     message = f"{call_text}: {response.status} {response.reason or ''}".rstrip()
     if location := response.headers.get("Location"):
         # A redirect's body repeats the location, which often repeats the request's query.
-        return error_info("HttpStatus", f"{message}, to {public_url(location)}, which is not followed")
+        return error_info("HttpStatus", f"{message}, to {redact_http_url(location)}, which is not followed")
     if response.status in _UNAVAILABLE and body.lstrip().lower().startswith((b"<html", b"<!doctype")):
         return error_info("HttpStatus", message)  # A proxy's error page only repeats the status.
     try:
         excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
     except (UnicodeError, LookupError):
         excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
-    return error_info(fault.type or "HttpStatus", f"{message}: {excerpt}" if excerpt else message, fault.traceback)
+    return error_info(
+        service_error.type or "HttpStatus", f"{message}: {excerpt}" if excerpt else message, service_error.traceback
+    )
 
 
-def _wanted_wait_s(response: aiohttp.ClientResponse) -> float | None:
+def _retry_after_s(response: aiohttp.ClientResponse) -> float | None:
     try:
-        return min(retry_after_s(response.headers.get("Retry-After", ""), time.time()), RETRY_AFTER_S_MAX)
+        return min(parse_retry_after_s(response.headers.get("Retry-After", ""), time.time()), RETRY_AFTER_S_MAX)
     except ValueError:
         return None
 
 
-async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
     """Read up to `bytes_max` bytes of the body. The rest is never read."""
     body = bytearray()
-    while part := await _next_part(response):
-        body += part
+    while chunk := await _read_chunk(response):
+        body += chunk
         if len(body) >= bytes_max:
             break
     return bytes(body[:bytes_max])
 
 
-async def _next_part(response: aiohttp.ClientResponse) -> bytes:
+async def _read_chunk(response: aiohttp.ClientResponse) -> bytes:
     """Wait for the next chunk of the body. Returns b"" at the end.
 
     After a malformed chunk, aiohttp closes the connection without waking the reader, which would wait forever. Only a

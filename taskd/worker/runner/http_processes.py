@@ -17,24 +17,24 @@ from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report, e
 from taskd.protocol.messages import AttemptKey
 from taskd.util.system import subprograms
 from taskd.util.system.hangs import HangDetector
-from taskd.worker.runner.base import WorkerContext, say
+from taskd.worker.runner.base import WorkerContext, log_runner_event
 from taskd.worker.runner.http import CallResult
-from taskd.worker.runner.http_program import CallEnded, CancelCall, StartCall
+from taskd.worker.runner.http_program import CallFinished, CancelCall, StartCall
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.runner.task_process import TaskProcess
 from taskd.worker.supervisor.machine_check import error_type
-from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.worker.supervisor.messages import CommandLine, ProcessExited, ProcessStarted, StartProcess
 
-IDLE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 IDLE_PROCESSES_MAX = 4  # Each process uses about 40 MB. The worker's slots limit the number of busy processes.
-CLOSE_S_MAX = 5.0
+CLOSE_TIMEOUT_S = 5.0
 UNSENT_BYTES_MAX = 64 << 20  # Unread requests must not pile up after their calls have finished.
-PRINTED_BYTES_MAX = 4096  # How much of a dead process's output is shown.
+STDERR_BYTES_MAX = 4096  # How much of a dead process's output is shown.
 # These variables specify the certificate authorities that the operator configured for the daemon.
 TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(CallEnded).decode
+_decode = msgspec.msgpack.Decoder(CallFinished).decode
 
 
 class CallsAsTaskUser:
@@ -67,7 +67,7 @@ class CallsAsTaskUser:
         for process in self._processes:
             process.stop()
         if self._processes:
-            await asyncio.wait([process.gone for process in self._processes], timeout=CLOSE_S_MAX)
+            await asyncio.wait([process.exited for process in self._processes], timeout=CLOSE_TIMEOUT_S)
 
     def _process_for(self, owner: str, origin: str) -> HttpProcess:
         """Find or start the process for this owner and origin. Raises OSError.
@@ -101,20 +101,20 @@ class HttpProcess:
         self._has_failed_to_start = False
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
-        self.gone = self._loop.create_future()
+        self.exited = self._loop.create_future()
         self._calls: dict[int, asyncio.Future[CallResult]] = {}
         self._last_number = 0
-        self._answer_count = 0
+        self._response_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
         variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
-        line = CommandLine(tuple(subprograms.command("http")), variables)
+        command = CommandLine(tuple(subprograms.command("http")), variables)
         with TaskProcess(supervisor, name, "http") as process:
-            process.add_answers(self._on_answer, self.stop)
-            self._requests = process.add_requests()
-            process.start(StartProcess(name, _encode(line), owner=owner, origin=origin), self)
+            process.add_reply_pipe(self._on_response, self.stop)
+            self._requests = process.add_request_socket()
+            process.start(StartProcess(name, _encode(command), owner=owner, origin=origin), self)
         self._process = process
-        self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
+        self._hang_detector = HangDetector(self._pending_read_marker, self._on_hung)
 
     @property
     def is_idle(self) -> bool:
@@ -140,45 +140,45 @@ class HttpProcess:
         finally:
             del self._calls[number]
             if self.is_idle and self.is_usable:
-                self._idle_timer = self._loop.call_later(IDLE_S, self.stop)
+                self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_S, self.stop)
 
     def stop(self) -> None:
         """Kill the process. Its calls fail."""
         self.is_usable = False
         self._process.kill()
 
-    def _progress_if_read_is_due(self) -> int | None:
+    def _pending_read_marker(self) -> int | None:
         """Return the response count while a request is unread, otherwise None. Feeds HangDetector.
 
         A healthy process reads requests immediately, even during other calls. Before its first response it may still be
         starting, so it is not monitored.
         """
-        return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
+        return self._response_count if self._response_count > 0 and self._requests.has_unread_data else None
 
     def _on_hung(self) -> None:
-        say(
+        log_runner_event(
             logging.WARNING,
             "a process for HTTP calls is not accepting calls and is being replaced",
             process=self._process.name,
         )
         self.stop()
 
-    def _on_answer(self, frame: bytes) -> None:
-        ended = _decode(frame)
-        self._answer_count += 1
-        if (call := self._calls.get(ended.number)) is not None and not call.done():
-            call.set_result(ended.result)
+    def _on_response(self, frame: bytes) -> None:
+        response = _decode(frame)
+        self._response_count += 1
+        if (call := self._calls.get(response.number)) is not None and not call.done():
+            call.set_result(response.result)
 
-    def on_began(self, began: ProcessBegan) -> None:
+    def on_started(self, start_event: ProcessStarted) -> None:
         """No-op: requests wait in the process's socket until it reads them."""
 
-    def on_ended(self, ended: ProcessEnded) -> None:
+    def on_exited(self, ended: ProcessExited) -> None:
         """Read the process's last responses, and fail the remaining calls with the reason for its exit."""
-        self._process.read_rest()
+        self._process.drain_replies()
         self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
-        printed = os.pread(self._process.stderr, PRINTED_BYTES_MAX, 0).decode(errors="replace")
-        died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
-        self.on_lost(ended.name, decode_report(ended.report).error or died)
+        stderr_text = os.pread(self._process.stderr, STDERR_BYTES_MAX, 0).decode(errors="replace")
+        exit_error = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", stderr_text)
+        self.on_lost(ended.name, decode_report(ended.report).error or exit_error)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """Clean up after the process is gone, and fail its pending calls with `error`."""
@@ -191,4 +191,4 @@ class HttpProcess:
             if not call.done():
                 call.set_result(CallResult(error=error, is_sent=not self._has_failed_to_start))
         self._on_exit(self)
-        self.gone.set_result(None)
+        self.exited.set_result(None)

@@ -14,12 +14,12 @@ from msgspec import Struct
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.asyncio_loop import AsyncioWatcher
-from taskd.util.ipc.frames import FrameStream, framed, write_all
+from taskd.util.ipc.frames import FrameStream, encode_frame, write_all
 from taskd.util.ipc.loop import FrameChannel
 from taskd.util.system import event_loop, linux
 from taskd.worker.runner.http import CallResult, DirectCalls, unexpected_failure
 
-ANSWERS_FD = 3
+RESPONSES_FD = 3
 REQUESTS_FD = 4
 
 
@@ -37,7 +37,7 @@ class CancelCall(Struct, frozen=True, tag=True):
     number: int
 
 
-class CallEnded(Struct, frozen=True):
+class CallFinished(Struct, frozen=True):
     """The response to StartCall."""
 
     number: int
@@ -58,18 +58,18 @@ async def _serve(worker: socket.socket) -> None:
     running: dict[int, asyncio.Task[None]] = {}
     is_closed = asyncio.Event()
 
-    async def call_and_answer(start: StartCall) -> None:
+    async def call_and_respond(start: StartCall) -> None:
         try:
-            ended = CallEnded(start.number, await calls.call(start.key, start.spec))
+            response = CallFinished(start.number, await calls.call(start.key, start.spec))
         except Exception as error:  # The exception becomes the task's error.
-            ended = CallEnded(start.number, unexpected_failure(error))
+            response = CallFinished(start.number, unexpected_failure(error))
         running.pop(start.number, None)
-        write_all(ANSWERS_FD, framed(msgspec.msgpack.encode(ended)))
+        write_all(RESPONSES_FD, encode_frame(msgspec.msgpack.encode(response)))
 
     def on_frames(frames: list[bytes]) -> None:
         for message in map(_decode, frames):
             if isinstance(message, StartCall):
-                running[message.number] = group.create_task(call_and_answer(message))
+                running[message.number] = group.create_task(call_and_respond(message))
             elif message.number in running:
                 running.pop(message.number).cancel()
 

@@ -7,17 +7,17 @@ import os
 import msgspec
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.util.system import subprograms
 from taskd.worker.runner.http_processes import TRUST_VARIABLES
 
 
-def as_command(begin: Begin) -> Begin:
+def as_command(request: LaunchRequest) -> LaunchRequest:
     """Rewrite a launch request to run taskd/integrations/notify/main.py.
 
     The address is passed on stdin, because other processes can read arguments and environment variables.
     """
-    spec = begin.spec
+    spec = request.spec
     variables = {name: os.environ[name] for name in TRUST_VARIABLES if name in os.environ}
     if authorities := variables.get("SSL_CERT_FILE") or variables.get("SSL_CERT_DIR"):
         variables["REQUESTS_CA_BUNDLE"] = authorities
@@ -25,4 +25,6 @@ def as_command(begin: Begin) -> Begin:
     variables["NETRC"] = os.devnull  # Otherwise `requests` would send the passwords in ~/.netrc.
     job = {"notification": spec.notify, "subject": msgspec.Raw(spec.params)}
     argv = tuple(subprograms.command("notify"))
-    return Begin(begin.key, replace(spec, argv=argv, env=spec.env | variables, input=msgspec.json.encode(job)))
+    return LaunchRequest(
+        request.key, replace(spec, argv=argv, env=spec.env | variables, input=msgspec.json.encode(job))
+    )

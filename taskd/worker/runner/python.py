@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import (
     OUTPUT_TAIL_BYTES,
     ErrorInfo,
@@ -32,35 +32,43 @@ from taskd.core.tasks.spec import (
     decode_report,
     error_info,
 )
-from taskd.errors import DiskHangs
+from taskd.errors import DiskUnresponsive
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.util.ipc.frames import close_all
 from taskd.util.system.hangs import HangDetector
-from taskd.util.system.named_path import NamedPath
+from taskd.util.system.path_executor import PathExecutor
 from taskd.util.system.programs import find_pythons
-from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started, say
-from taskd.worker.runner.handlers.process_manager import status_words
+from taskd.worker.runner.base import (
+    STARTED_AFTER_S,
+    OnProgress,
+    OutcomeBuffer,
+    WorkerContext,
+    attempt_ended,
+    log_runner_event,
+    spawn_failed,
+)
+from taskd.worker.runner.handlers.process_manager import describe_status
 from taskd.worker.runner.output.memory_capture import MemoryCapture
-from taskd.worker.runner.start_message import command_line, start_message
+from taskd.worker.runner.start_message import build_command_line, start_message
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.runner.task_process import TaskProcess
 from taskd.worker.supervisor.machine_check import error_type
-from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded
+from taskd.worker.supervisor.messages import CommandLine, ProcessExited, ProcessStarted
 
 PROGRAM = Path(__file__).with_name("python_program.py")
 # The program gets its own namespace, because the user's functions may look up their globals in `__main__`.
-START = 'exec(compile(open(5).read(), "taskd", "exec"), {"__name__": "taskd"})'
+BOOTSTRAP_CODE = 'exec(compile(open(5).read(), "taskd", "exec"), {"__name__": "taskd"})'
 IDLE_S = 60.0
 # Idle time after which a process with reserved memory or GPUs exits. Other tasks may already need these resources.
 RESERVED_IDLE_S = 5.0
-LEAVE_S_MAX = 5.0  # Time allowed for the exit hooks of libraries.
+EXIT_S_MAX = 5.0  # Time allowed for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
 # Limit on the stderr that a task sends to the client. In base64, this plus 256 KiB of outcomes fits in one result. The
 # shim retains at least this much: half of CALL_OUTPUT_BYTES_MAX.
 STDERR_BYTES_MAX = 512 << 10
-UNREADABLE_ANSWER = ErrorInfo(
+UNREADABLE_REPLY = ErrorInfo(
     "UnreadableAnswer", "the function wrote to file descriptor 3, which is reserved for replies to the worker"
 )
 
@@ -83,7 +91,7 @@ class ProcessKind(Struct, frozen=True, array_like=True):
     resources: dict[str, int]
     executor: str
     modules: str
-    stored: tuple[str, ...]  # archives passed to the shim, in `FilesSpec.needed` order
+    archive_names: tuple[str, ...]  # archives passed to the shim, in `FilesSpec.needed` order
 
 
 class CallsReply(Struct, frozen=True):
@@ -96,7 +104,7 @@ class CallsReply(Struct, frozen=True):
 
 _encode_json = msgspec.json.Encoder().encode
 _decode_params = msgspec.json.Decoder(Params).decode
-_decode_answer = msgspec.json.Decoder(CallsReply).decode
+_decode_reply = msgspec.json.Decoder(CallsReply).decode
 
 
 class PythonRunner:
@@ -107,20 +115,20 @@ class PythonRunner:
         context: WorkerContext,
         on_progress: OnProgress,
         supervisor: SupervisorClient,
-        files: tuple[str, str],
+        file_access: tuple[str, str],
         processes_max: int,
         path: str,
     ) -> None:
         """`file_access` is (file socket path, secret for deriving task keys). `path` is the PATH that tasks get."""
         self.pythons: dict[str, str] = {}  # executables by version
-        self.path_disk = NamedPath("a directory in PATH", "this worker offers no Python")
+        self.path_disk = PathExecutor("a directory in PATH", "this worker offers no Python")
         self._path = path
         self.on_progress = on_progress
-        self.files = files
+        self.file_access = file_access
         self.context = context
         self.supervisor = supervisor
         self._processes_max = processes_max
-        self.ends = EndBuffer(on_progress)
+        self.finished_buffer = OutcomeBuffer(on_progress)
         self.processes: list[PythonProcess] = []
         self._started_count = 0
 
@@ -130,43 +138,45 @@ class PythonRunner:
         def find() -> None:
             self.pythons = find_pythons(self._path)
 
-        with suppress(DiskHangs):  # The search continues in its thread and sets `pythons` when done.
+        with suppress(DiskUnresponsive):  # The search continues in its thread and sets `pythons` when done.
             await self.path_disk.run(find)
 
-    def start(self, begins: list[Begin]) -> None:
-        for begin in begins:
-            self.start_with_files(begin, ())
+    def start(self, requests: list[LaunchRequest]) -> None:
+        for request in requests:
+            self.start_with_files(request, ())
 
-    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+    def start_with_files(self, request: LaunchRequest, input_fds: Sequence[int]) -> None:
         """Start an attempt whose input files are already open.
 
         `input_fds` holds the descriptors of `spec.files.needed`, followed by that of TASKD_INPUTS if the task has one.
         The caller closes them.
         """
-        names = begin.spec.files.needed if begin.spec.files is not None else ()
-        archives = stored[: len(names)]
+        names = request.spec.files.required_archives if request.spec.files is not None else ()
+        archive_fds = input_fds[: len(names)]
         files: list[int] = []
         try:
-            for descriptor in archives:
+            for descriptor in archive_fds:
                 files.append(os.dup(descriptor))
-            process = self._process_for(begin.spec, dict(zip(names, archives, strict=True)), stored[len(names) :])
+            process = self._get_or_start_process(
+                request.spec, dict(zip(names, archive_fds, strict=True)), input_fds[len(names) :]
+            )
         except (msgspec.DecodeError, ValueError, OSError) as error:
             close_all(files)
-            self.ends.add(not_started(begin.key, error_info(error_type(error), str(error))))
+            self.finished_buffer.add(spawn_failed(request.key, error_info(error_type(error), str(error))))
         else:
-            process.make(begin, files)
+            process.run_attempt(request, files)
 
-    def end_executor(self, executor_id: str) -> None:
+    def shut_down_executor(self, executor_id: str) -> None:
         """Retire the processes of an Executor that was shut down. Calls in progress run to completion."""
         for process in self.processes:
-            if process.kind.executor == executor_id and not process.is_leaving:
-                process.leave()
+            if process.kind.executor == executor_id and not process.is_retiring:
+                process.retire()
 
-    def terminate(self, key: AttemptKey, number: int = signal.SIGTERM) -> None:
+    def terminate(self, key: AttemptKey, signal_number: int = signal.SIGTERM) -> None:
         """Signal the process running this attempt, which is the only way to interrupt a running function."""
         for process in self.processes:
-            if process.begin is not None and process.begin.key == key:
-                process.signal(number)
+            if process.request is not None and process.request.key == key:
+                process.signal(signal_number)
 
     def kill(self, key: AttemptKey) -> None:
         """Kill the process running this attempt, along with its descendants."""
@@ -177,10 +187,10 @@ class PythonRunner:
         for process in self.processes:
             process.signal(signal.SIGKILL)
         if self.processes:
-            await asyncio.wait([process.gone for process in self.processes], timeout=CLOSE_S_MAX)
+            await asyncio.wait([process.exited for process in self.processes], timeout=CLOSE_S_MAX)
         for process in tuple(self.processes):
             process.on_lost("", error_info("Unkillable", "its process was killed but has not exited"))
-        self.ends.close()
+        self.finished_buffer.close()
 
     def _kind_of(self, spec: TaskSpec) -> ProcessKind:
         """Return the reuse key of the process that this task needs.
@@ -191,35 +201,39 @@ class PythonRunner:
         files = spec.files or FilesSpec()
         if not set(params.send) <= set(files.send):
             raise ValueError("the params reference an archive that is not in `send`")
-        stored = structs.replace(files, send=params.send).needed
+        archive_names = structs.replace(files, send=params.send).required_archives
         python = params.python
         # `python` is a path, a version such as "3.11", or empty for `python3`.
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         if files.environment:
             program = "python3"  # The shim puts the project's environment first in PATH.
-        transfer = FileTransfer(socket="", key="", data=files.data_parts, project=files.project, names=stored)
-        line = command_line(spec, (program, "-c", START), transfer if stored else None, self.context, self.supervisor)
-        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
+        transfer = FileTransfer(socket="", key="", data=files.data_parts, project=files.project, names=archive_names)
+        line = build_command_line(
+            spec, (program, "-c", BOOTSTRAP_CODE), transfer if archive_names else None, self.context, self.supervisor
+        )
+        return ProcessKind(
+            spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, archive_names
+        )
 
-    def _process_for(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
+    def _get_or_start_process(self, spec: TaskSpec, files: Mapping[str, int], inputs: Sequence[int]) -> PythonProcess:
         """Return a matching idle process, or start one. If the pool is full, retire the least recently used.
 
         `files` maps the task's archive names to descriptors, and `inputs` holds the descriptor of TASKD_INPUTS, if any.
         Raises OSError, or msgspec.DecodeError or ValueError for invalid params.
         """
         kind = self._kind_of(spec)
-        staying = [process for process in self.processes if not process.is_leaving]
+        usable = [process for process in self.processes if not process.is_retiring]
         idle_by_last_use = sorted(
-            (process for process in staying if process.begin is None), key=attrgetter("started_utc")
+            (process for process in usable if process.request is None), key=attrgetter("started_utc")
         )
         for process in reversed(idle_by_last_use):  # Prefer the most recently used process.
             if process.kind == kind:
                 return process
-        if idle_by_last_use and len(staying) >= self._processes_max:
-            idle_by_last_use[0].leave()
+        if idle_by_last_use and len(usable) >= self._processes_max:
+            idle_by_last_use[0].retire()
         self._started_count += 1
-        stored = [*(files[name] for name in kind.stored), *inputs]
-        process = PythonProcess(self, f"{self.context.worker}.python.{self._started_count}", spec, kind, stored)
+        input_fds = [*(files[name] for name in kind.archive_names), *inputs]
+        process = PythonProcess(self, f"{self.context.worker}.python.{self._started_count}", spec, kind, input_fds)
         self.processes.append(process)
         return process
 
@@ -228,71 +242,71 @@ class PythonProcess:
     """A reusable Python process and the attempt it is currently running."""
 
     def __init__(
-        self, owner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, stored: Sequence[int]
+        self, runner: PythonRunner, name: str, spec: TaskSpec, kind: ProcessKind, input_fds: Sequence[int]
     ) -> None:
         """Start the process through the supervisor. Raises OSError.
 
         `spec` is its first task. `input_fds` are passed to its shim; the caller closes them.
         """
         self.kind = kind
-        self.begin: Begin | None = None
-        self.is_leaving = False  # If set, the process gets no more calls.
+        self.request: LaunchRequest | None = None
+        self.is_retiring = False  # If set, the process gets no more calls.
         self._was_signalled = False
         self._has_hung = False
         self._error: ErrorInfo | None = None  # why the worker killed the process
-        self._answer_count = 0
+        self._reply_count = 0
         self.started_utc = 0.0  # when the last attempt started
-        self._runner = owner
+        self._runner = runner
         self._loop = asyncio.get_running_loop()
-        self.gone = self._loop.create_future()
+        self.exited = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
-        with TaskProcess(owner.supervisor, name, "python") as process:
-            self._answers = process.add_answers(self._on_answer, self._on_unreadable)
-            self._requests = process.add_requests()
+        with TaskProcess(runner.supervisor, name, "python") as process:
+            self._replies = process.add_reply_pipe(self._on_reply, self._on_invalid_reply)
+            self._requests = process.add_request_socket()
             process.add_file(os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC))
-            process.start(start_message(name, spec, kind.line, stored, owner.context), self, stored)
+            process.start(start_message(name, spec, kind.line, input_fds, runner.context), self, input_fds)
         self._process = process
         self._output_capture = MemoryCapture(process.stdout, process.stderr)
         self._hang_detector = HangDetector(self._progress_if_read_is_due, self._on_hung)
 
-    def make(self, begin: Begin, files: list[int]) -> None:
+    def run_attempt(self, request: LaunchRequest, files: list[int]) -> None:
         """Send an attempt to the process. Takes ownership of the descriptors in `files`."""
-        self.begin = begin
+        self.request = request
         self.started_utc = time.time()
-        started = AttemptStarted(begin.key, self.started_utc)
+        started = AttemptStarted(request.key, self.started_utc)
         self._set_timer(STARTED_AFTER_S, partial(self._runner.on_progress, [started], []))
-        variables = self._runner.context.environment(begin.key.without_signature, begin.spec.entry)
-        files_socket, secret = self._runner.files
-        spec = begin.spec
+        variables = self._runner.context.environment(request.key.without_signature, request.spec.array_task)
+        files_socket, secret = self._runner.file_access
+        spec = request.spec
         task = {
             "params": msgspec.Raw(spec.params),
             "variables": variables,
-            "files": spec.files.needed if spec.files else (),
-            "store": (files_socket, task_key(secret, spec.owner, spec.origin, begin.key)),
+            "files": spec.files.required_archives if spec.files else (),
+            "store": (files_socket, task_key(secret, spec.owner, spec.origin, request.key)),
         }
         self._requests.send(_encode_json(task), files)
 
-    def signal(self, number: int) -> None:
+    def signal(self, signal_number: int) -> None:
         """Stop the process with SIGTERM or SIGKILL."""
-        self.is_leaving = True
+        self.is_retiring = True
         self._was_signalled = True
-        if number == signal.SIGKILL:
+        if signal_number == signal.SIGKILL:
             self._process.kill()
         else:
             self._process.terminate()
 
-    def leave(self) -> None:
+    def retire(self) -> None:
         """Make the process exit as soon as it is idle."""
-        self.is_leaving = True
-        if self.begin is None:
-            self._requests.end_sending()
-            self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
+        self.is_retiring = True
+        if self.request is None:
+            self._requests.shutdown_write()
+            self._set_timer(EXIT_S_MAX, partial(self.signal, signal.SIGKILL))
 
-    def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
+    def _set_timer(self, delay_s: float, callback: Callable[[], object]) -> None:
         """Replace the process's single timer, shared by the start notification, idle timeout and exit timeout."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(delay_s, call)
+        self._timer = self._loop.call_later(delay_s, callback)
 
     def _progress_if_read_is_due(self) -> int | None:
         """HangDetector callback: return the reply count while a sent task is unread, otherwise None.
@@ -300,11 +314,11 @@ class PythonProcess:
         The process is not monitored before its first reply or after it has read its task, because both setup and calls
         can take arbitrarily long.
         """
-        is_due = self._answer_count > 0 and self.begin is not None and self._requests.is_unread
-        return self._answer_count if is_due else None
+        is_due = self._reply_count > 0 and self.request is not None and self._requests.has_unread_data
+        return self._reply_count if is_due else None
 
     def _on_hung(self) -> None:
-        say(
+        log_runner_event(
             logging.WARNING,
             "an Executor process is not accepting calls; replacing it",
             process=self._process.name,
@@ -314,66 +328,66 @@ class PythonProcess:
 
     # -- Messages from the process -------------------------------------------------------------------------------------
 
-    def _on_answer(self, frame: bytes) -> None:
+    def _on_reply(self, frame: bytes) -> None:
         """Finish the current attempt with the process's reply, then let the process idle or exit.
 
         The process sends exactly one reply per task, after reading that task. Any other frame was written by user code.
         """
-        if self.begin is None or self._requests.is_unread:
-            self._on_unreadable()
+        if self.request is None or self._requests.has_unread_data:
+            self._on_invalid_reply()
             return
-        answer = _decode_answer(frame)
-        self._answer_count += 1
-        error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
+        reply = _decode_reply(frame)
+        self._reply_count += 1
+        error = reply.error and error_info(reply.error.type, reply.error.message, reply.error.traceback)
         if self._was_signalled:  # The function caught the signal, so its work is incomplete.
             self._finish(Outcome.PREEMPTED, Report())
         else:
-            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(error=error), answer)
-        if self.is_leaving or not answer.calls:
-            self.leave()
+            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(error=error), reply)
+        if self.is_retiring or not reply.calls:
+            self.retire()
         else:
-            self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.leave)
+            self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.retire)
 
-    def _on_unreadable(self) -> None:
+    def _on_invalid_reply(self) -> None:
         """Kill the process because user code wrote to its reply pipe."""
-        self._error = UNREADABLE_ANSWER
-        self._answers.close()
+        self._error = UNREADABLE_REPLY
+        self._replies.close()
         self.signal(signal.SIGKILL)
 
-    def _finish(self, outcome: Outcome, report: Report, answer: CallsReply | None = None) -> None:
+    def _finish(self, outcome: Outcome, report: Report, reply: CallsReply | None = None) -> None:
         """Report the current attempt as finished, with its output.
 
         The outcomes in `reply` become the task's result, together with the stderr for the client to print.
         """
-        assert self.begin is not None
-        key = self.begin.key
-        self.begin = None
+        assert self.request is not None
+        key = self.request.key
+        self.request = None
         written = self._output_capture.take(STDERR_BYTES_MAX)
-        if answer is not None and answer.calls:
-            result: dict[str, object] = {"took": answer.took, "calls": answer.calls}
+        if reply is not None and reply.calls:
+            result: dict[str, object] = {"took": reply.took, "calls": reply.calls}
             if written.stderr_bytes:
                 result |= {"stderr": written.stderr_tail, "stderr_bytes": written.stderr_bytes}
             report = structs.replace(report, result=_encode_json(result))
         written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
         report = structs.replace(report, **written._asdict())
-        self._runner.ends.add(ended(key, outcome, report, self.started_utc))
+        self._runner.finished_buffer.add(attempt_ended(key, outcome, report, self.started_utc))
 
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
-    def on_began(self, began: ProcessBegan) -> None:
+    def on_started(self, start_event: ProcessStarted) -> None:
         """Report the process's setup progress as progress of its first attempt."""
-        if self.begin is not None and began.progress is not None:
-            self._runner.on_progress([AttemptStarted(self.begin.key, self.started_utc, began.progress)], [])
+        if self.request is not None and start_event.progress is not None:
+            self._runner.on_progress([AttemptStarted(self.request.key, self.started_utc, start_event.progress)], [])
 
-    def on_ended(self, end: ProcessEnded) -> None:
+    def on_exited(self, outcome_message: ProcessExited) -> None:
         """Handle process exit. An attempt still awaiting a reply fails, even if the exit code is 0."""
-        self._process.read_rest()
-        outcome = Outcome(end.outcome)
-        report = decode_report(end.report)
+        self._process.drain_replies()
+        outcome = Outcome(outcome_message.outcome)
+        report = decode_report(outcome_message.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
-            problem = error_info("ProcessEnded", f"the process running the function died: {status_words(status)}")
-            report = structs.replace(report, error=self._error or report.error or problem)
+            died_error = error_info("ProcessEnded", f"the process running the function died: {describe_status(status)}")
+            report = structs.replace(report, error=self._error or report.error or died_error)
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -383,12 +397,12 @@ class PythonProcess:
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
         """Finish the current attempt, if any, and release the process's resources."""
         self._hang_detector.close()
-        if self.begin is not None and self._has_hung and self._requests.is_unread:
+        if self.request is not None and self._has_hung and self._requests.has_unread_data:
             self._finish(Outcome.PREEMPTED, Report())  # Reruns the task without consuming a retry.
-        elif self.begin is not None:
+        elif self.request is not None:
             self._finish(outcome, report)
         if self._timer is not None:
             self._timer.cancel()
         self._runner.processes.remove(self)
-        self.gone.set_result(None)
+        self.exited.set_result(None)
         self._process.close()

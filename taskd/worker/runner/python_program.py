@@ -32,19 +32,26 @@ import zipfile
 from collections.abc import Callable
 from typing import Any
 
-ANSWERS_FD = 3  # a pipe
+REPLIES_FD = 3  # a pipe
 REQUESTS_FD = 4  # a socket
 INLINE_BYTES_MAX = 192 << 10  # Limit for outcomes sent inline. In base64 they take 256 KiB.
 SOURCE_BYTES_MAX = 1 << 30
 CHARS_MAX = 16 << 10
 FILES_MAX = 64
 WARNINGS_MAX = 20  # Distinct warnings recorded per call.
-BUSY = (429, 503, 507)
+RETRYABLE_STATUSES = (429, 503, 507)
 RETRY_S = 1.0
 ROOTS_MEMBER = "roots.json"
-MAIN = vars(sys.modules["__main__"])  # Receives the globals of the client's main program.
+MAIN_GLOBALS = vars(sys.modules["__main__"])  # Receives the globals of the client's main program.
 # Audit events that modify a directory, mapped to the position of their path argument.
-CHANGING_EVENTS = {"os.mkdir": 0, "os.remove": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1, "sqlite3.connect": 0}
+PATH_ARGUMENT_BY_WRITE_EVENT = {
+    "os.mkdir": 0,
+    "os.remove": 0,
+    "os.rename": 1,
+    "os.link": 1,
+    "os.symlink": 1,
+    "sqlite3.connect": 0,
+}
 LOST_FILES_WARNING = (
     "taskd: a call wrote files to its scratch directory on a worker, where they will be deleted. "
     "Return their contents, or write them to a shared disk"
@@ -62,85 +69,85 @@ class Process:
         self._pid = os.getpid()
         self._is_started = False
         self._warnings = WarningRecorder()
-        self._copy_of_modules = ""  # holds the extracted copy of the client's modules
+        self._modules_directory = ""  # holds the extracted copy of the client's modules
         self._initial_variables: dict[str, Any] = {}
         self._loaded_snapshot: object = None  # the most recently loaded snapshot
         self._variable_names: set[str] = set()  # variables defined by that snapshot
         self._imports: dict[tuple[str, str], Any] = {}  # objects imported by the main program, by (module, name)
-        self._fixed_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
-        self._private_directory = ""  # The working directory, or "" if that is the user's directory.
+        self._pinned_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
+        self._scratch_directory = ""  # The working directory, or "" if that is the user's directory.
         self._expected_files: set[str] = set()  # names expected in the scratch directory
 
-    def answer(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
+    def run_task(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
         """Run a task's calls. Return a reply with their duration, their outcomes and the first error."""
         params = task["params"]
         os.environ.update(task["variables"])
-        answer: dict[str, Any] = {}
+        reply: dict[str, Any] = {}
         try:
-            work = files.load_text(params["work"])
+            payload = files.load_text(params["work"])
             if not self._is_started:
-                self._start(params, work, files)
-            if work.get("has_joblib_backend"):
+                self._initialize(params, payload, files)
+            if payload.get("has_joblib_backend"):
                 _register_joblib_backend()
-            self._update_variables(work, files)
-            began_at = time.perf_counter()
-            outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
-            answer["took"] = time.perf_counter() - began_at
+            self._update_variables(payload, files)
+            started_at = time.perf_counter()
+            outcomes = [self._call(payload["function"], arguments, files) for arguments in payload["calls"]]
+            reply["took"] = time.perf_counter() - started_at
             outcomes[-1][1].extend(self._lost_files_warnings())  # Attach to the last call's warnings.
-            answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, protocol=5), *task["store"])
-            failure = next((ending for ending, _ in outcomes if not isinstance(ending, bytes)), None)
+            reply["calls"] = _encode_or_upload(pickle.dumps(outcomes, protocol=5), *task["store"])
+            failure = next((outcome for outcome, _ in outcomes if not isinstance(outcome, bytes)), None)
         except BaseException as error:
-            failure = self._describe(error)
+            failure = self._serialize_error(error)
         if failure is not None:
             _, type_name, message, text = failure
-            answer["error"] = {"type": type_name, "message": message, "traceback": text}
-        return answer
+            reply["error"] = {"type": type_name, "message": message, "traceback": text}
+        return reply
 
-    def _start(self, params: dict[str, Any], work: dict[str, Any], files: ReceivedFiles) -> None:
+    def _initialize(self, params: dict[str, Any], payload: dict[str, Any], files: ReceivedFiles) -> None:
         """Set up for the first task: check the Python version, make modules importable, and run the initializer."""
         version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-        if (wanted := params.get("version") or version) != version:  # A mismatch could crash or miscompute.
+        if (required := params.get("version") or version) != version:  # A mismatch could crash or miscompute.
             raise ValueError(
-                f"functions from a notebook with Python {wanted} cannot run with {sys.executable} on "
+                f"functions from a notebook with Python {required} cannot run with {sys.executable} on "
                 f"{socket.gethostname()}, which is Python {version}: move them to a module, or use the same version"
             )
         sys.path[:0] = map(os.path.abspath, params.get("path", ()))
         if params.get("send") or os.path.realpath(params.get("directory", ".")) != os.getcwd():
             self._expected_files = {*os.listdir(), "__pycache__"}
-            self._private_directory = os.getcwd()
+            self._scratch_directory = os.getcwd()
         if params.get("modules"):
-            self._copy_of_modules = _make_importable(files, params["modules"])
-        if "initial_variables" in work:
-            self._initial_variables = self._load_variables(work["initial_variables"], files)
-        if "initializer" in work:
+            self._modules_directory = _make_importable(files, params["modules"])
+        if "initial_variables" in payload:
+            self._initial_variables = self._load_variables(payload["initial_variables"], files)
+        if "initializer" in payload:
             # Load the variables first; loading them later would undo the initializer's changes to modules.
-            self._update_variables(work, files)
-            self._fixed_imports = set(self._imports)
-            initializer, arguments = files.load(work["initializer"])
+            self._update_variables(payload, files)
+            self._pinned_imports = set(self._imports)
+            initializer, arguments = files.load(payload["initializer"])
             try:
                 initializer(*arguments)
             except BaseException as error:
                 raise InitializerFailed(f"{type(error).__name__}: {error}") from error
         self._is_started = True
 
-    def _update_variables(self, work: dict[str, Any], files: ReceivedFiles) -> None:
+    def _update_variables(self, payload: dict[str, Any], files: ReceivedFiles) -> None:
         """Load the variables of this task's snapshot, unless that snapshot is already loaded."""
-        if "variables" not in work or work["variables"] == self._loaded_snapshot:
+        if "variables" not in payload or payload["variables"] == self._loaded_snapshot:
             return
         self._loaded_snapshot = None  # If loading fails halfway, no snapshot is complete.
         for name in self._variable_names - self._initial_variables.keys():
-            MAIN.pop(name, None)  # The main program may have deleted the variable.
-        self._variable_names = set(self._load_variables(work["variables"], files))
-        self._loaded_snapshot = work["variables"]
+            MAIN_GLOBALS.pop(name, None)  # The main program may have deleted the variable.
+        self._variable_names = set(self._load_variables(payload["variables"], files))
+        self._loaded_snapshot = payload["variables"]
 
     def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
         """Load a snapshot into `__main__` and return its variables."""
-        data, buffers = files.parts(snapshot)
+        data, buffers = files.resolve_pickle(snapshot)
         unpickler = SnapshotUnpickler(io.BytesIO(data) if isinstance(data, bytes) else data, buffers=buffers)
         unpickler.find_existing = self._find_existing
         loaded: dict[str, Any] = {}
         while (variables := unpickler.load()) is not None:
-            MAIN.update(variables)
+            MAIN_GLOBALS.update(variables)
             loaded.update(variables)
         return loaded
 
@@ -152,9 +159,9 @@ class Process:
         """
         if isinstance(reference, str):
             return self._initial_variables[reference]
-        module, name, copy = reference
-        if (module, name) not in self._fixed_imports:
-            self._imports[module, name] = _update_imported(module, name, copy)
+        module, name, client_copy = reference
+        if (module, name) not in self._pinned_imports:
+            self._imports[module, name] = _update_imported(module, name, client_copy)
         return self._imports[module, name]
 
     def _call(self, function: tuple[Any, ...], arguments: tuple[Any, ...], files: ReceivedFiles) -> tuple[Any, Any]:
@@ -163,19 +170,19 @@ class Process:
         The function is reloaded for each call because it may hold state, as a `partial` does. The value is pickled
         immediately because the next call may mutate it.
         """
-        ending: Any
+        outcome: Any
         try:
             call = files.load(function)
             args, kwargs = files.load(arguments)
-            self._warnings.begin()
-            ending = _dumps(call(*args, **kwargs))
+            self._warnings.start()
+            outcome = _dumps(call(*args, **kwargs))
         except BaseException as error:
             if os.getpid() != self._pid:
                 _exit_forked_child(error)
-            ending = self._describe(error)
+            outcome = self._serialize_error(error)
         if os.getpid() != self._pid:
             _exit_forked_child(SystemExit())
-        return ending, self._warnings.end()
+        return outcome, self._warnings.stop()
 
     def _lost_files_warnings(self) -> list[tuple[Any, ...]]:
         """Return a warning if calls created files in the scratch directory, which will be deleted.
@@ -184,18 +191,23 @@ class Process:
         report.
         """
         with contextlib.suppress(OSError):
-            if self._private_directory and not self._expected_files.issuperset(os.listdir(self._private_directory)):
-                self._private_directory = ""  # One warning is enough.
+            if self._scratch_directory and not self._expected_files.issuperset(os.listdir(self._scratch_directory)):
+                self._scratch_directory = ""  # One warning is enough.
                 return [(_dumps(RuntimeWarning(LOST_FILES_WARNING)), LOST_FILES_WARNING, "<taskd>", 0, "taskd")]
         return []
 
-    def _describe(self, error: BaseException) -> tuple[Any, ...]:
+    def _serialize_error(self, error: BaseException) -> tuple[Any, ...]:
         """Return (pickle, type name, message, traceback) for an exception. The pickle is empty if pickling fails."""
-        _add_advice(error, self._copy_of_modules)
+        _add_advice(error, self._modules_directory)
         frames = error.__traceback__
-        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)  # skip our frame
-        message = _encodable(str(seen)[:CHARS_MAX])  # Works even if the error's `__str__` raises.
-        return _dumps_or_empty(error), type(error).__name__, message, _encodable("".join(seen.format())[-CHARS_MAX:])
+        summary = traceback.TracebackException(type(error), error, frames and frames.tb_next)  # skip our frame
+        message = _escape_surrogates(str(summary)[:CHARS_MAX])  # Works even if the error's `__str__` raises.
+        return (
+            _dumps_or_empty(error),
+            type(error).__name__,
+            message,
+            _escape_surrogates("".join(summary.format())[-CHARS_MAX:]),
+        )
 
 
 def _exit_forked_child(error: BaseException) -> None:
@@ -229,7 +241,7 @@ class ReceivedFiles:
         """Map a file copy-on-write, so that all processes on the machine share its unmodified pages."""
         return mmap.mmap(self.descriptors[name], 0, access=mmap.ACCESS_COPY)
 
-    def parts(self, pickled: tuple[Any, ...]) -> tuple[Any, list[memoryview]]:
+    def resolve_pickle(self, pickled: tuple[Any, ...]) -> tuple[Any, list[memoryview]]:
         """Return the data and out-of-band buffers of a client pickle, mapping any that were sent as files."""
         data, buffer_names = pickled
         if isinstance(data, str):
@@ -238,7 +250,7 @@ class ReceivedFiles:
 
     def load(self, pickled: tuple[Any, ...]) -> Any:
         """Unpickle a fresh copy of a value sent by the client."""
-        data, buffers = self.parts(pickled)
+        data, buffers = self.resolve_pickle(pickled)
         return pickle.loads(data, buffers=buffers)
 
     def load_text(self, text: str) -> Any:
@@ -255,7 +267,7 @@ class SnapshotUnpickler(pickle.Unpickler):
         return self.find_existing(reference)
 
 
-def _update_imported(module: str, name: str, copy: Any) -> Any:
+def _update_imported(module: str, name: str, client_copy: Any) -> Any:
     """Update `module.name` in place from the client's copy, and return it.
 
     After `from module import name`, the main program and the module share one object; updating in place preserves that.
@@ -264,17 +276,17 @@ def _update_imported(module: str, name: str, copy: Any) -> Any:
     try:
         original = getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError):
-        return copy
-    if type(original) is not type(copy):
-        return copy
+        return client_copy
+    if type(original) is not type(client_copy):
+        return client_copy
     if isinstance(original, list):
-        original[:] = copy
+        original[:] = client_copy
     elif isinstance(original, (dict, set)):
         original.clear()
-        original.update(copy)
+        original.update(client_copy)
     elif hasattr(original, "__dict__"):
         vars(original).clear()
-        vars(original).update(vars(copy))
+        vars(original).update(vars(client_copy))
     return original
 
 
@@ -301,7 +313,7 @@ def _dumps_or_empty(value: object) -> bytes:
 # -- Errors and warnings -----------------------------------------------------------------------------------------------
 
 
-def _add_advice(error: BaseException, copy_of_modules: str) -> None:
+def _add_advice(error: BaseException, modules_directory: str) -> None:
     """Add a hint to an error that the same call would not have raised on the client."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
@@ -311,7 +323,7 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
             "Executor(python=sys.executable)"
         )
         error.args = (error.msg,)  # Only `args` is pickled.
-    elif isinstance(error, OSError) and _is_below(error.filename, copy_of_modules):
+    elif isinstance(error, OSError) and _is_inside(error.filename, modules_directory):
         error.strerror = (
             f"{error.strerror}. This worker has only a read-only copy of your modules and packages: return results "
             "instead of writing them there, and pass other files to Executor(send=[...])"
@@ -323,7 +335,7 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
         error.args = (f"{error}. It cannot be copied from the main program: move it to a module",)
 
 
-def _encodable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """Escape the surrogates from non-UTF-8 file names, which JSON cannot represent."""
     return text.encode(errors="backslashreplace").decode()
 
@@ -342,11 +354,11 @@ class WarningRecorder:
         for category in (ResourceWarning, ImportWarning):  # These warnings are about the process, not about a call.
             warnings.simplefilter("ignore", category)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start recording for a new call."""
         self._recorded = {}
 
-    def end(self) -> list[tuple[Any, ...]]:
+    def stop(self) -> list[tuple[Any, ...]]:
         """Stop recording and return each warning as (pickle, text, file, line, module)."""
         recorded = list(self._recorded.values()) if self._recorded else []
         self._recorded = None
@@ -366,9 +378,15 @@ class WarningRecorder:
                 self._print(message, category, filename, lineno, file, line)
             return
         if (text, filename, lineno) not in recorded and len(recorded) < WARNINGS_MAX:
-            recorded[text, filename, lineno] = _dumps_or_empty(message), text, filename, lineno, self._module(filename)
+            recorded[text, filename, lineno] = (
+                _dumps_or_empty(message),
+                text,
+                filename,
+                lineno,
+                self._module_name(filename),
+            )
 
-    def _module(self, filename: str) -> str:
+    def _module_name(self, filename: str) -> str:
         """Return a file's module name for warning filters. Unknown files are attributed to `__main__`."""
         if filename not in self._modules:
             files = {
@@ -434,28 +452,28 @@ def _make_read_only(directory: str) -> None:
             os.chmod(os.path.join(parent, name), 0o500)
         os.chmod(parent, 0o500)
 
-    def refuse_changes(event: str, arguments: tuple[Any, ...]) -> None:
+    def reject_writes(event: str, arguments: tuple[Any, ...]) -> None:
         """Audit hook that raises PermissionError for writes under `directory`."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = arguments[0]
-        elif event in CHANGING_EVENTS:
-            path = arguments[CHANGING_EVENTS[event]]
+        elif event in PATH_ARGUMENT_BY_WRITE_EVENT:
+            path = arguments[PATH_ARGUMENT_BY_WRITE_EVENT[event]]
         else:
             return
-        if _is_below(path, directory):
+        if _is_inside(path, directory):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
 
     if os.geteuid() == 0:  # File permissions do not stop root.
-        sys.addaudithook(refuse_changes)
+        sys.addaudithook(reject_writes)
 
 
-def _is_below(path: object, directory: str) -> bool:
+def _is_inside(path: object, directory: str) -> bool:
     if not (directory and isinstance(path, (str, bytes, os.PathLike))):
         return False
     return os.path.normpath(os.fsdecode(path)).startswith(f"{directory}/")
 
 
-def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
+def _encode_or_upload(data: bytes, socket_path: str, key: str) -> str:
     """Return `data` in base64 or, if it is large, upload it to the file store and return its name."""
     if len(data) <= INLINE_BYTES_MAX:
         return base64.b64encode(data).decode()
@@ -467,13 +485,13 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
             connection.connect(socket_path)
             connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
             connection.sendall(data)
-            with connection.makefile("rb") as answer:
+            with connection.makefile("rb") as response:
                 # The status follows "HTTP/1.0 ". Treat a connection closed without a response as 503.
-                status = int(answer.readline()[9:12] or 503)
+                status = int(response.readline()[9:12] or 503)
                 if status == 200:
                     return name
-                if status not in BUSY:
-                    body = answer.read().partition(b"\r\n\r\n")[2].decode(errors="replace")
+                if status not in RETRYABLE_STATUSES:
+                    body = response.read().partition(b"\r\n\r\n")[2].decode(errors="replace")
                     raise OSError(f"cannot store the results of this task: {body}")
         time.sleep(RETRY_S)
 
@@ -481,7 +499,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
 # -- Worker connection -------------------------------------------------------------------------------------------------
 
 
-def _receive(connection: socket.socket, size: int) -> bytes:
+def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     """Read exactly `size` bytes. Raises EOFError."""
     data = b""
     while len(data) < size:
@@ -494,7 +512,7 @@ def _receive(connection: socket.socket, size: int) -> bytes:
 def main() -> None:
     """Serve tasks until the worker closes the socket."""
     process = Process()
-    for descriptor in (ANSWERS_FD, REQUESTS_FD):
+    for descriptor in (REPLIES_FD, REQUESTS_FD):
         os.set_inheritable(descriptor, False)
     faulthandler.enable()  # A crash in C code leaves a traceback in stderr.
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]
@@ -505,18 +523,18 @@ def main() -> None:
             return
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
-        size = int.from_bytes(first_byte + _receive(connection, 3), "big")
-        task = json.loads(_receive(connection, size))
-        answer = process.answer(task, ReceivedFiles(dict(zip(task["files"], descriptors))))  # noqa: B905  # Python 3.9
+        size = int.from_bytes(first_byte + _receive_exactly(connection, 3), "big")
+        task = json.loads(_receive_exactly(connection, size))
+        reply = process.run_task(task, ReceivedFiles(dict(zip(task["files"], descriptors))))  # noqa: B905  # Python 3.9
         for descriptor in descriptors:
             os.close(descriptor)
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):  # A function may have closed or replaced the stream.
                 stream.flush()
-        body = json.dumps(answer).encode()
-        rest = memoryview(len(body).to_bytes(4, "big") + body)
-        while rest:
-            rest = rest[os.write(ANSWERS_FD, rest) :]
+        body = json.dumps(reply).encode()
+        unsent = memoryview(len(body).to_bytes(4, "big") + body)
+        while unsent:
+            unsent = unsent[os.write(REPLIES_FD, unsent) :]
 
 
 if __name__ == "taskd":

@@ -7,19 +7,19 @@ from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin, CacheArchives, ConnectStream, EndDelivery, SendSignal, TakeBack
+from taskd.core.effects import AbortDelivery, CacheArchives, ConnectStream, LaunchRequest, RecallCalls, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
-from taskd.worker.runner.base import EndBuffer, OnProgress, TaskRunner, not_started
-from taskd.worker.runner.commands import CommandRunner, held_notes
+from taskd.worker.runner.base import OnProgress, OutcomeBuffer, TaskRunner, spawn_failed
+from taskd.worker.runner.commands import CommandRunner, load_recovery_notes
 from taskd.worker.runner.handlers.pool import HandlerPool
 from taskd.worker.runner.notify import as_command
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.python import PythonRunner
 from taskd.worker.runner.supervisor_client import SupervisorClient
 
-Step = Callable[[Begin], Begin | ErrorInfo]
+Step = Callable[[LaunchRequest], LaunchRequest | ErrorInfo]
 
 
 class Runner:
@@ -41,18 +41,18 @@ class Runner:
         *,
         on_progress: OnProgress,
         steps: Sequence[Step] = (),
-        download_ahead: Callable[[Sequence[str]], object] = lambda _: None,
+        prefetch: Callable[[Sequence[str]], object] = lambda _: None,
     ) -> None:
         """`steps` are applied in order, and each can modify or reject an attempt.
 
         `inputs` fetches an attempt's files, secrets and dependency results, and then calls `start_with_inputs`.
         """
-        self._refusal_buffer = EndBuffer(on_progress)
+        self._rejection_buffer = OutcomeBuffer(on_progress)
         self._steps = steps
-        self._download_ahead = download_ahead
+        self._prefetch = prefetch
         self._output = output
         self._supervisor = supervisor
-        command.keeps_tasks = True  # Commands must survive an error in the daemon.
+        command.should_keep_tasks = True  # Commands must survive an error in the daemon.
         self._commands = command
         self._python = python
         self._runners_by_type: dict[str, TaskRunner] = {"command": command, "python": python}
@@ -67,83 +67,85 @@ class Runner:
 
         Raises OSError, or ConfigError if tasks cannot be started as configured.
         """
-        async with AsyncExitStack() as opened:
+        async with AsyncExitStack() as stack:
             await self._supervisor.open()
-            opened.push_async_callback(self._supervisor.close)
-            opened.callback(self._refusal_buffer.close)
-            await self._output.open([note.key for note, _ in held_notes(self._supervisor).values()])
+            stack.push_async_callback(self._supervisor.close)
+            stack.callback(self._rejection_buffer.close)
+            await self._output.open([note.key for note, _ in load_recovery_notes(self._supervisor).values()])
             for runner in self._runners:
                 await runner.open()
-                opened.push_async_callback(runner.close)
-            self._exit_stack = opened.pop_all()
+                stack.push_async_callback(runner.close)
+            self._exit_stack = stack.pop_all()
 
     def resume(self) -> list[RunningAttempt]:
         """Adopt and return the commands started by a previous daemon. They are reported normally when they finish."""
         return self._commands.resume()
 
-    def end_tasks(self) -> None:
+    def kill_tasks_on_close(self) -> None:
         """Make `close` kill running commands. By default they keep running."""
-        self._commands.keeps_tasks = False
+        self._commands.should_keep_tasks = False
 
-    def written_down(self, ended: list[AttemptEnded]) -> None:
+    def on_journaled(self, finished: list[AttemptEnded]) -> None:
         """Notify the runners that the outcomes of these attempts have been journaled."""
-        self._commands.written_down(ended)
+        self._commands.on_journaled(finished)
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         """Start the attempts. Each is reported as finished exactly once."""
-        ready: list[Begin] = []
-        for begin in self._apply_steps(begins):
-            spec = begin.spec
+        ready: list[LaunchRequest] = []
+        for request in self._apply_steps(requests):
+            spec = request.spec
             if spec.http is not None:  # HTTP calls get neither dependency results nor files.
                 spec = replace(spec, after=(), files=None)
             if spec.after or spec.files is not None or spec.secrets:
-                self._inputs.start([Begin(begin.key, spec)])  # Continues in `start_with_inputs`.
+                self._inputs.start([LaunchRequest(request.key, spec)])  # Continues in `start_with_inputs`.
             else:
-                ready.append(begin)
+                ready.append(request)
         self._start_prepared(ready)
 
-    def start_with_inputs(self, begin: Begin, stored: Sequence[int]) -> None:
+    def start_with_inputs(self, request: LaunchRequest, input_fds: Sequence[int]) -> None:
         """Start an attempt whose files and secrets have been fetched. The caller closes `input_fds`."""
-        if begin.spec.type == "command":
-            self._commands.start_with_files(begin, stored)
-        elif begin.spec.type == NOTIFY:  # It always has inputs.
-            self._commands.start_with_files(as_command(begin), stored)
-        elif begin.spec.type == "python":
-            self._python.start_with_files(begin, stored)
+        if request.spec.type == "command":
+            self._commands.start_with_files(request, input_fds)
+        elif request.spec.type == NOTIFY:  # It always has inputs.
+            self._commands.start_with_files(as_command(request), input_fds)
+        elif request.spec.type == "python":
+            self._python.start_with_files(request, input_fds)
         else:
-            self._start_prepared([begin])
+            self._start_prepared([request])
 
-    def refuse(self, key: AttemptKey, error: ErrorInfo) -> None:
+    def reject(self, key: AttemptKey, error: ErrorInfo) -> None:
         """Report an attempt as finished with `error`, without starting it."""
-        self._refusal_buffer.add(not_started(key, error))
+        self._rejection_buffer.add(spawn_failed(key, error))
 
-    def _start_prepared(self, begins: list[Begin]) -> None:
+    def _start_prepared(self, requests: list[LaunchRequest]) -> None:
         """Pass attempts that need no more inputs to their runners, in one batch per runner."""
-        by_runner: dict[TaskRunner, list[Begin]] = {}
-        for begin in begins:
+        by_runner: dict[TaskRunner, list[LaunchRequest]] = {}
+        for request in requests:
             runner = (
-                self._runners_by_type.get(begin.spec.type, self._handlers) if begin.spec.http is None else self._http
+                self._runners_by_type.get(request.spec.type, self._handlers)
+                if request.spec.http is None
+                else self._http
             )
-            by_runner.setdefault(runner, []).append(begin)
-        for runner, its_begins in by_runner.items():
-            runner.start(its_begins)
+            by_runner.setdefault(runner, []).append(request)
+        for runner, batch in by_runner.items():
+            runner.start(batch)
 
-    def _apply_steps(self, begins: list[Begin]) -> list[Begin]:
+    def _apply_steps(self, requests: list[LaunchRequest]) -> list[LaunchRequest]:
         """Apply the preparation steps and return the accepted attempts. The others are reported as rejected."""
         for step in self._steps:
-            passed = []
-            for begin in begins:
-                prepared = step(begin)
+            accepted = []
+            for request in requests:
+                prepared = step(request)
                 if isinstance(prepared, ErrorInfo):
-                    self.refuse(begin.key, prepared)
+                    self.reject(request.key, prepared)
                 else:
-                    passed.append(prepared)
-            begins = passed
-        return begins
+                    accepted.append(prepared)
+            requests = accepted
+        return requests
 
-    def take_back(self, effect: TakeBack) -> None:
+    def take_back(self, effect: RecallCalls) -> None:
         """Recall calls that are still queued in handler processes. Other attempts are ignored."""
-        self._handlers.take_back(set(effect.keys))
+        self._handlers.recall(set(effect.keys))
 
     def terminate(self, key: AttemptKey) -> None:
         """Stop an attempt gracefully. Unknown attempts are ignored."""
@@ -155,7 +157,7 @@ class Runner:
         for runner in self._runners:
             runner.kill(key)
 
-    def end_delivery(self, effect: EndDelivery) -> None:
+    def end_delivery(self, effect: AbortDelivery) -> None:
         """Stop waiting for a command's result upload. Other attempts are ignored."""
         self._commands.end_delivery(effect)
 
@@ -169,7 +171,7 @@ class Runner:
 
     def cache_archives(self, effect: CacheArchives) -> None:
         """Prefetch archives into the worker's cache before an attempt needs them."""
-        self._download_ahead(effect.names)
+        self._prefetch(effect.names)
 
     async def close(self) -> None:
         """Kill and report running attempts, except commands that outlive the daemon, and release all resources."""

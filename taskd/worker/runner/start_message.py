@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from taskd.core.tasks.spec import NOTIFY, THOUSANDTHS_PER_UNIT, TaskSpec
+from taskd.core.tasks.spec import MILLI_PER_UNIT, NOTIFY, TaskSpec
 from taskd.files.staging import FileTransfer
 from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.supervisor_client import SupervisorClient
@@ -13,7 +13,7 @@ from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 from taskd.worker.supervisor.shim.task_setup import cache_keys
 
 
-def command_line(
+def build_command_line(
     spec: TaskSpec,
     argv: Sequence[str],
     files: FileTransfer | None,
@@ -42,27 +42,27 @@ def command_line(
 
 
 def start_message(
-    name: str, spec: TaskSpec, line: CommandLine, stored: Sequence[int], context: WorkerContext
+    name: str, spec: TaskSpec, line: CommandLine, input_fds: Sequence[int], context: WorkerContext
 ) -> StartProcess:
     """Build the supervisor request that starts a task's process. Raises OSError.
 
     `input_fds` holds the descriptors of the task's archives, followed by that of TASKD_INPUTS if `line.has_inputs`.
     They are only used to size the archives; the caller fills in the fields that describe passed descriptors.
     """
-    archives = stored[: len(stored) - line.has_inputs]
+    archive_fds = input_fds[: len(input_fds) - line.has_inputs]
     return StartProcess(
         name=name,
         command=encode(line),
-        limits=limits(spec.resources),
+        limits=process_limits(spec.resources),
         user=spec.owner if context.runs_as_submitter else "",
         owner=spec.owner,
         origin=spec.origin,
         grace_s=spec.grace_s,
-        cached=cache_keys(line.files, archives) if line.files is not None else {},
+        cached=cache_keys(line.files, archive_fds) if line.files is not None else {},
     )
 
 
-def limits(resources: dict[str, int]) -> ProcessLimits | None:
+def process_limits(resources: dict[str, int]) -> ProcessLimits | None:
     """Convert a spec's resources, in milli-units, to process limits. Return None if they imply no limit."""
     memory = resources.get("memory")
     cpus = resources.get("cpus")
@@ -70,7 +70,7 @@ def limits(resources: dict[str, int]) -> ProcessLimits | None:
     if not (memory or cpus or pids):
         return None
     return ProcessLimits(
-        memory_bytes=memory // THOUSANDTHS_PER_UNIT if memory else None,
-        cpus=cpus / THOUSANDTHS_PER_UNIT if cpus else None,
-        processes=max(1, pids // THOUSANDTHS_PER_UNIT) if pids else None,
+        memory_bytes=memory // MILLI_PER_UNIT if memory else None,
+        cpus=cpus / MILLI_PER_UNIT if cpus else None,
+        processes=max(1, pids // MILLI_PER_UNIT) if pids else None,
     )

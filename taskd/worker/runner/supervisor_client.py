@@ -26,14 +26,14 @@ from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
 from taskd.files.eviction import StoredItem
-from taskd.files.left_files import NO_USAGE
+from taskd.files.leftover_files import NO_USAGE
 from taskd.util.formats.problem import Problem
 from taskd.util.ipc.asyncio_loop import AsyncioWatcher
 from taskd.util.ipc.frames import FrameStream, close_all
 from taskd.util.ipc.loop import FrameChannel
 from taskd.util.system import subprograms
-from taskd.worker.runner.base import say
-from taskd.worker.runner.task_root import task_root
+from taskd.worker.runner.base import log_runner_event
+from taskd.worker.runner.task_root import choose_task_root
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.main import SupervisorSettings
@@ -44,26 +44,26 @@ CONNECT_S_MAX = 30.0  # A machine that just booted can be slow.
 # A Welcome has a note for every attempt that the supervisor holds, and rejecting it would lose them all.
 WELCOME_BYTES_MAX = 1 << 32
 RETRY_S = 0.02
-LEAVE_S_MAX = 2.0
-DISMISS_AGAIN_S = 30.0
+EXIT_S_MAX = 2.0
+DISMISS_RETRY_S = 30.0
 PROBE_S = 1.0
 # The supervisor is unresponsive after this many silent PROBE_S intervals. Counting intervals rather than elapsed time
 # means that a long pause of the worker itself counts only once.
 SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is reported as a problem after this long.
-FROM_BEFORE_UPGRADE = "the task supervisor is from before the upgrade and must finish its tasks first"
+OUTDATED_SUPERVISOR_REASON = "the task supervisor is from before the upgrade and must finish its tasks first"
 # Forget is delayed so that it can piggyback on the next start, because waking the supervisor is expensive.
-FORGET_S = 0.1
+FORGET_DELAY_S = 0.1
 SOCKET_NAME = "tasks.sock"
 
 
-class ProcessOwner(Protocol):
+class ProcessListener(Protocol):
     """Receives the events of a supervised process."""
 
-    def on_began(self, began: msg.ProcessBegan) -> None:
+    def on_started(self, start_event: msg.ProcessStarted) -> None:
         """Called when the process starts or reports progress."""
 
-    def on_ended(self, ended: msg.ProcessEnded) -> None:
+    def on_exited(self, exit_event: msg.ProcessExited) -> None:
         """Called when the process and its descendants have exited."""
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -80,10 +80,10 @@ class SupervisorClient:
         self.version = ""  # the supervisor's version
         self.pid = 0
         self.user = ""  # the user that runs tasks
-        self.trouble = ""  # why the supervisor is currently not working
-        self.no_groups_because = ""  # why the supervisor cannot enforce limits with cgroups
+        self.failure_reason = ""  # why the supervisor is currently not working
+        self.no_cgroups_reason = ""  # why the supervisor cannot enforce limits with cgroups
         self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
-        self.on_room_wanted: Callable[[msg.RoomWanted], None] = self._decline_room_request
+        self.on_space_request: Callable[[msg.FreeSpaceRequest], None] = self._decline_space_request
         self._connect_message = connect
         self._configure_message = configure
         self._service_socket = os.environ.get(ADDRESS_VARIABLE, "")
@@ -91,9 +91,9 @@ class SupervisorClient:
         self._settings = msgspec.structs.replace(settings, socket=str(directory.absolute() / SOCKET_NAME))
         self._channel: FrameChannel | None = None
         self._process: subprocess.Popen[bytes] | None = None
-        self._owners: dict[str, ProcessOwner] = {}
-        self._early_ends: dict[str, msg.ProcessEnded] = {}  # exits received before `resume` was called
-        self._early_progress: dict[str, list[msg.ProcessBegan]] = {}  # likewise
+        self._listeners: dict[str, ProcessListener] = {}
+        self._early_exits: dict[str, msg.ProcessExited] = {}  # exits received before `resume` was called
+        self._early_progress: dict[str, list[msg.ProcessStarted]] = {}  # likewise
         # Messages and their descriptors, queued until a supervisor is connected.
         self._unsent_messages: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
         # The last signal for each process, resent after a reconnect.
@@ -103,13 +103,13 @@ class SupervisorClient:
         self._on_gpus: Callable[[msg.GpusChecked], None] = lambda report: None
         self._reconnect_task: asyncio.Task[None] | None = None
         self._connection_lost = asyncio.Event()
-        self._dismiss_again_at = -math.inf  # monotonic
+        self._next_dismissal_at = -math.inf  # monotonic
         self._protocol = 0  # the supervisor's protocol version
         self._is_outdated = False  # The supervisor runs different code than this worker.
         # Start tickets (start_ticket.py) of processes not yet known to have started.
         self._start_tickets: dict[str, int] = {}
         self._machine_check: asyncio.Future[list[Problem]] | None = None  # the check awaiting the supervisor's reply
-        self._pending_answers: dict[int, asyncio.Future[list[Any]]] = {}  # by call number
+        self._pending_calls: dict[int, asyncio.Future[list[Any]]] = {}  # by call number
         self._call_numbers = itertools.count()
         self._silent_probes = 0
         self._disconnected_at = 0.0  # monotonic
@@ -120,7 +120,7 @@ class SupervisorClient:
         return bool(self._service_socket)
 
     @property
-    def is_for_others(self) -> bool:
+    def runs_tasks_as_other_user(self) -> bool:
         return self.is_service or bool(self._settings.user)
 
     @property
@@ -128,18 +128,18 @@ class SupervisorClient:
         """The single user that runs all tasks if one is configured instead of the service's per-owner users,
         else "".
         """
-        is_named = self._connect_message.user == self.user
-        return self.user if self.is_service and is_named else ""
+        is_configured_user = self._connect_message.user == self.user
+        return self.user if self.is_service and is_configured_user else ""
 
     @property
-    def _has_other_protocol(self) -> bool:
+    def _has_protocol_mismatch(self) -> bool:
         """Whether the connected supervisor speaks a different protocol version and so cannot start our tasks."""
         return self._channel is not None and self._protocol != msg.PROTOCOL
 
     @property
-    def _has_dismissed(self) -> bool:
+    def _has_dismissed_recently(self) -> bool:
         """Whether an outdated supervisor was asked to exit too recently to ask again."""
-        return time.monotonic() < self._dismiss_again_at
+        return time.monotonic() < self._next_dismissal_at
 
     async def open(self) -> None:
         """Connect to the supervisor, starting one if needed. Raises ConfigError on failure."""
@@ -149,21 +149,23 @@ class SupervisorClient:
                 welcome = await self._connect()
         except (OSError, EOFError, ValueError, TimeoutError) as error:
             self._disconnect()
-            what = (
+            subject = (
                 f"the service that starts tasks ({self._service_socket})"
                 if self._service_socket
                 else "the task supervisor"
             )
-            raise ConfigError(f"{what} is not responding: {_describe_error(error)}") from None
+            raise ConfigError(f"{subject} is not responding: {_describe_error(error)}") from None
         self.held = {process.name: process for process in welcome.held}
         if self._service_socket or self._settings.user:
-            say(logging.INFO, "tasks run as another user", user=self.user)
-        if why := self.no_groups_because:
-            say(logging.INFO, "tasks can use more memory and CPU time than they reserved", reason=why)
+            log_runner_event(logging.INFO, "tasks run as another user", user=self.user)
+        if reason := self.no_cgroups_reason:
+            log_runner_event(logging.INFO, "tasks can use more memory and CPU time than they reserved", reason=reason)
         if not self._is_current(welcome):
-            say(logging.WARNING, "the task supervisor is from before the upgrade; it will be replaced when it is idle")
+            log_runner_event(
+                logging.WARNING, "the task supervisor is from before the upgrade; it will be replaced when it is idle"
+            )
         if welcome.killed:
-            say(logging.WARNING, "killed processes left by a previous supervisor", killed=welcome.killed)
+            log_runner_event(logging.WARNING, "killed processes left by a previous supervisor", killed=welcome.killed)
         self._reconnect_task = asyncio.create_task(self._keep_connected())
 
     async def close(self) -> None:
@@ -171,12 +173,12 @@ class SupervisorClient:
         if self._reconnect_task is not None:
             self._reconnect_task.cancel()
             await asyncio.wait([self._reconnect_task])
-        self._forget_ended()
+        self._flush_forgets()
         if not self._service_socket:
             self._send(msg.Leave())
-        if not self._service_socket and not self._owners and self._channel is not None:
+        if not self._service_socket and not self._listeners and self._channel is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEAVE_S_MAX):
+                async with asyncio.timeout(EXIT_S_MAX):
                     await self._connection_lost.wait()
                     while self._process is not None and self._process.poll() is None:  # noqa: ASYNC110
                         await asyncio.sleep(RETRY_S)
@@ -184,18 +186,18 @@ class SupervisorClient:
         close_all(self._start_tickets.values())
         self._start_tickets.clear()
 
-    def limit_data(self, bytes_max: int) -> None:
+    def set_data_limit(self, bytes_max: int) -> None:
         """Set the size limit for unpacked data in the cache."""
         self._configure(msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max))
 
-    def name_gpus(self, names: tuple[str, ...] | None) -> None:
+    def set_configured_gpus(self, names: tuple[str, ...] | None) -> None:
         """Tell the supervisor which GPUs the settings specify. None means all detected GPUs."""
         self._configure(msgspec.structs.replace(self._configure_message, gpus=names))
 
     def _configure(self, message: msg.Configure) -> None:
         """Store the settings for future connections, and send them now if the supervisor can read them."""
         self._configure_message = message
-        if self._channel is not None and not self._has_other_protocol:
+        if self._channel is not None and not self._has_protocol_mismatch:
             self._send(self._configure_message)
 
     # -- Retained directories ------------------------------------------------------------------------------------------
@@ -205,27 +207,27 @@ class SupervisorClient:
 
         The caller must apply a timeout, because no reply arrives if the connection is lost.
         """
-        return await self._ask(msg.CheckDirectories(next(self._call_numbers), query))
+        return await self._call(msg.CheckDirectories(next(self._call_numbers), query))
 
     async def last_uses(self, query: UseQuery) -> list[LastUse | None]:
         """Return the last use of each retained task directory. The caller must apply a timeout: see `_call`."""
-        return await self._ask(msg.FindUses(next(self._call_numbers), query))
+        return await self._call(msg.FindUses(next(self._call_numbers), query))
 
     async def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """Return the data archives in `parts` that are unpacked in the cache. The caller must apply a timeout."""
-        return await self._ask(msg.FindParts(next(self._call_numbers), parts))
+        return await self._call(msg.FindParts(next(self._call_numbers), parts))
 
-    async def _ask(self, question: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
+    async def _call(self, request: msg.CheckDirectories | msg.FindUses | msg.FindParts | msg.ListStored) -> list[Any]:
         """Send a request to the supervisor and wait for the reply with the same call number.
 
         The caller must apply a timeout, because no reply arrives if the connection is lost.
         """
-        self._pending_answers[question.call] = self._loop.create_future()
-        self._send(question)
+        self._pending_calls[request.call] = self._loop.create_future()
+        self._send(request)
         try:
-            return await self._pending_answers[question.call]
+            return await self._pending_calls[request.call]
         finally:
-            del self._pending_answers[question.call]
+            del self._pending_calls[request.call]
 
     async def list_stored(self, needs: list[msg.TaskNeeds]) -> list[msg.DiskContent]:
         """List what the supervisor stores on each disk, so that the worker can choose what to evict.
@@ -235,53 +237,53 @@ class SupervisorClient:
         """
         if self._channel is None or self.problem() is not None:
             return []
-        return await self._ask(msg.ListStored(next(self._call_numbers), needs))
+        return await self._call(msg.ListStored(next(self._call_numbers), needs))
 
     def remove_stored(self, device: int, items: list[StoredItem]) -> None:
         """Ask the supervisor to delete evicted items from one disk, unless they were used since `list_stored`."""
         if self._channel is not None:
             self._send(msg.RemoveStored(device, items))
 
-    def report_room(self, answer: msg.RoomMade) -> None:
+    def send_space_response(self, response: msg.FreeSpaceResponse) -> None:
         """Reply to a request for free disk space that was passed to `on_space_request`."""
         if self._channel is not None:
-            self._send(answer)
+            self._send(response)
 
-    def _decline_room_request(self, request: msg.RoomWanted) -> None:
+    def _decline_space_request(self, request: msg.FreeSpaceRequest) -> None:
         """Default for `on_space_request`: reply that the worker has nothing to delete."""
-        self.report_room(msg.RoomMade(request.call, NO_USAGE))
+        self.send_space_response(msg.FreeSpaceResponse(request.call, NO_USAGE))
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
-    def start(self, message: msg.StartProcess, owner: ProcessOwner, files: Sequence[int] = ()) -> None:
+    def start(self, message: msg.StartProcess, listener: ProcessListener, files: Sequence[int] = ()) -> None:
         """Start a process. Takes ownership of the descriptors in `files`."""
-        self._owners[message.name] = owner
-        self._forget_ended()
+        self._listeners[message.name] = listener
+        self._flush_forgets()
         self._send_start(message, files)
 
     def withdraw_starts(self, reason: str) -> None:
         """Withdraw all start requests that the supervisor has not yet taken, and fail them with MACHINE_ERROR."""
-        for name in list(self._owners):
+        for name in list(self._listeners):
             if self._withdraw(name):
-                self._end_unstarted(name, reason)
+                self._fail_start(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
         """Send a start request with a new ticket. While disconnected, queue it; it gets a ticket when it is sent."""
-        if self._has_other_protocol:
+        if self._has_protocol_mismatch:
             close_all(files)
-            self._loop.call_soon(self._end_unstarted, message.name, FROM_BEFORE_UPGRADE)
+            self._loop.call_soon(self._fail_start, message.name, OUTDATED_SUPERVISOR_REASON)
             return
         if self._channel is None:
             self._send(message, files)
             return
         try:
-            ours, theirs = make_ticket()
+            worker_end, supervisor_end = make_ticket()
         except OSError as error:
             close_all(files)
-            self._loop.call_soon(self._end_unstarted, message.name, f"the worker cannot start it: {error.strerror}")
+            self._loop.call_soon(self._fail_start, message.name, f"the worker cannot start it: {error.strerror}")
             return
-        self._start_tickets[message.name] = ours
-        self._send(message, [*files, theirs])
+        self._start_tickets[message.name] = worker_end
+        self._send(message, [*files, supervisor_end])
 
     def _withdraw(self, name: str) -> bool:
         """Cancel a start request. Return False if the supervisor has already taken it."""
@@ -294,34 +296,34 @@ class SupervisorClient:
                 return True
         return False
 
-    def _end_unstarted(self, name: str, reason: str) -> None:
+    def _fail_start(self, name: str, reason: str) -> None:
         """Notify a process's listener that it failed to start because of a machine error."""
         report = encode(Report(error=error_info(MACHINE_ERROR, reason)))
-        self._on_ended(msg.ProcessEnded(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
+        self._on_exited(msg.ProcessExited(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
 
     def _drop_ticket(self, name: str) -> None:
         """Close the ticket of a process that has started or exited and so can no longer be withdrawn."""
         if name in self._start_tickets:
             os.close(self._start_tickets.pop(name))
 
-    def resume(self, name: str, owner: ProcessOwner) -> None:
+    def resume(self, name: str, listener: ProcessListener) -> None:
         """Attach `listener` to a process started by a previous worker, and replay its buffered events."""
-        self._owners[name] = owner
-        for began in self._early_progress.pop(name, ()):
-            self._loop.call_soon(owner.on_began, began)
-        if (ended := self._early_ends.pop(name, None)) is not None:
-            self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
+        self._listeners[name] = listener
+        for start_event in self._early_progress.pop(name, ()):
+            self._loop.call_soon(listener.on_started, start_event)
+        if (exit_event := self._early_exits.pop(name, None)) is not None:
+            self._loop.call_soon(self._on_message, msg.News(exited=(exit_event,)))
 
     def terminate(self, name: str) -> None:
         """Send SIGTERM to a process and its descendants."""
         self._signal(name, msg.TerminateProcess(name))
 
-    def kill(self, name: str, drops_files_because: str = "") -> None:
+    def kill(self, name: str, drop_files_reason: str = "") -> None:
         """Kill a process and its descendants.
 
         A command's result files are still uploaded unless `drop_files_reason`, which is shown to users, is set.
         """
-        self._signal(name, msg.KillProcess(name, drops_files_because))
+        self._signal(name, msg.KillProcess(name, drop_files_reason))
 
     def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
         """Send a request to a command's shim, at most once."""
@@ -335,22 +337,22 @@ class SupervisorClient:
     def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
         """Request a GPU check. `on_report` is not called if the supervisor is disconnected or incompatible."""
         self._on_gpus = on_report
-        if self._channel is not None and not self._has_other_protocol:
+        if self._channel is not None and not self._has_protocol_mismatch:
             self._send(message)
 
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
         """Send a terminate or kill request, and record it so that it can be resent after a reconnect."""
-        if name in self._owners:
+        if name in self._listeners:
             self._last_signals[name] = message
         self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
         """Let the supervisor drop these processes, whose exits have been journaled."""
         if not self._to_forget:
-            self._loop.call_later(FORGET_S, self._forget_ended)
+            self._loop.call_later(FORGET_DELAY_S, self._flush_forgets)
         self._to_forget += names
 
-    def _forget_ended(self) -> None:
+    def _flush_forgets(self) -> None:
         """Send the names collected by `forget` in one message."""
         if self._to_forget:
             names = self._to_forget
@@ -379,55 +381,55 @@ class SupervisorClient:
                     raise ValueError(f"it runs as user {stream.peer_uid}, not as root")
                 stream.send(msg.encode(self._connect_message))
                 stream.flush()
-                answer, *news = await self._next_messages(stream)
+                greeting, *early_messages = await self._next_messages(stream)
             except BaseException as error:
                 stream.close()
                 if self._service_socket or not isinstance(error, (EOFError, ConnectionError)):
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue  # The previous worker's supervisor was exiting.
-            if not isinstance(answer, msg.Welcome):
+            if not isinstance(greeting, msg.Welcome):
                 stream.close()
-                _raise_unless_temporary(answer)
+                _raise_unless_temporary(greeting)
                 await asyncio.sleep(RETRY_S)
                 continue
-            must_keep = answer.held or self._has_dismissed  # It has tasks, or we just replaced a supervisor.
-            if self._is_current(answer) or must_keep:
-                self._on_connected(stream, answer, news)
-                return answer
-            await self._dismiss(stream, answer.protocol)
+            must_keep = greeting.held or self._has_dismissed_recently  # It has tasks, or we just replaced a supervisor.
+            if self._is_current(greeting) or must_keep:
+                self._on_connected(stream, greeting, early_messages)
+                return greeting
+            await self._dismiss(stream, greeting.protocol)
 
     def _on_connected(
-        self, stream: FrameStream, answer: msg.Welcome, news: Sequence[msg.FromSupervisor | None]
+        self, stream: FrameStream, welcome: msg.Welcome, early_messages: Sequence[msg.FromSupervisor | None]
     ) -> None:
         """Start using a supervisor after the handshake. `early_messages` arrived together with its Welcome."""
-        self.version = answer.version
-        self.pid = answer.pid
-        self.user = answer.user
-        self.trouble = ""
-        self.no_groups_because = answer.no_groups_because
-        self._protocol = answer.protocol
-        self._is_outdated = not self._is_current(answer)
+        self.version = welcome.version
+        self.pid = welcome.pid
+        self.user = welcome.user
+        self.failure_reason = ""
+        self.no_cgroups_reason = welcome.no_cgroups_reason
+        self._protocol = welcome.protocol
+        self._is_outdated = not self._is_current(welcome)
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_connection_lost)
-        if not self._has_other_protocol:
+        if not self._has_protocol_mismatch:
             self._send(self._configure_message)
-        for message in news:
+        for message in early_messages:
             self._loop.call_soon(self._on_message, message)
 
     def _is_current(self, welcome: msg.Welcome) -> bool:
         """Whether the supervisor runs the same version and installation of taskd as this worker."""
-        own = (self._connect_message.version, msg.PROTOCOL, subprograms.INSTALLED_PATH)
-        return (welcome.version, welcome.protocol, welcome.code_directory) == own
+        expected = (self._connect_message.version, msg.PROTOCOL, subprograms.INSTALLED_PATH)
+        return (welcome.version, welcome.protocol, welcome.code_directory) == expected
 
     async def _dismiss(self, stream: FrameStream, protocol: int) -> None:
         """Ask an idle, outdated supervisor to exit, and wait briefly for it to close the connection."""
         # It may decline because a process is still exiting. Ask again later only if its protocol differs; otherwise it
         # can still start our tasks.
-        self._dismiss_again_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_AGAIN_S
+        self._next_dismissal_at = math.inf if protocol == msg.PROTOCOL else time.monotonic() + DISMISS_RETRY_S
         stream.send(msg.encode(msg.Leave()))
         stream.flush()
         with contextlib.suppress(EOFError, TimeoutError):
-            async with asyncio.timeout(LEAVE_S_MAX):
+            async with asyncio.timeout(EXIT_S_MAX):
                 while True:
                     await self._next_messages(stream)
         stream.close()
@@ -440,9 +442,9 @@ class SupervisorClient:
             connection.setblocking(False)
             # A long state directory path does not fit in a Unix socket address, so go through a descriptor.
             directory = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-            own = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
+            socket_path = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
             try:
-                await self._loop.sock_connect(connection, self._service_socket or own)
+                await self._loop.sock_connect(connection, self._service_socket or socket_path)
                 return connection
             except OSError as error:
                 connection.close()
@@ -462,7 +464,9 @@ class SupervisorClient:
         return self._directory / "supervisor.log"
 
     def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
-        settings = msgspec.structs.replace(self._settings, directory=str(task_root(Path(self._settings.directory))))
+        settings = msgspec.structs.replace(
+            self._settings, directory=str(choose_task_root(Path(self._settings.directory)))
+        )
         with open(self._log_path, "wb") as log:
             return subprocess.Popen(
                 subprograms.command("supervisor", msgspec.json.encode(settings).decode()),
@@ -495,14 +499,14 @@ class SupervisorClient:
             self._channel.close()
             self._channel = None
             self._disconnected_at = time.monotonic()
-            self._end_machine_check([])
+            self._finish_machine_check([])
 
     def _on_connection_lost(self, reason: str) -> None:
         """Record why the connection broke, and wake `_keep_connected` so that it reconnects."""
-        self.trouble = reason
+        self.failure_reason = reason
         self._channel = None
         self._disconnected_at = time.monotonic()
-        self._end_machine_check([])
+        self._finish_machine_check([])
         self._connection_lost.set()
 
     def _on_frames(self, frames: list[bytes]) -> None:
@@ -512,38 +516,38 @@ class SupervisorClient:
     def _on_message(self, message: msg.FromSupervisor | None) -> None:
         """Dispatch a supervisor message. Any message, even an unknown one (None), proves that it is alive."""
         if self._silent_probes > SILENT_PROBES_MAX:
-            self.trouble = ""
+            self.failure_reason = ""
         self._silent_probes = 0
         if isinstance(message, msg.MachineChecked):
-            self._end_machine_check(message.problems)
+            self._finish_machine_check(message.problems)
         elif isinstance(message, msg.DirectoriesChecked | msg.UsesFound | msg.PartsFound | msg.StoredListed):
-            if (answer := self._pending_answers.get(message.call)) is not None and not answer.done():
-                answer.set_result(message.answers)
-        elif isinstance(message, msg.RoomWanted):
-            self.on_room_wanted(message)
+            if (future := self._pending_calls.get(message.call)) is not None and not future.done():
+                future.set_result(message.results)
+        elif isinstance(message, msg.FreeSpaceRequest):
+            self.on_space_request(message)
         elif isinstance(message, msg.GpusChecked):
             self._on_gpus(message)
         elif isinstance(message, msg.News):
-            for began in message.began:
-                self._drop_ticket(began.name)
-                if (owner := self._owners.get(began.name)) is not None:
-                    owner.on_began(began)
-                elif began.name in self.held:
-                    self._early_progress.setdefault(began.name, []).append(began)
-            for ended in message.ended:
-                self._on_ended(ended)
+            for start_event in message.started:
+                self._drop_ticket(start_event.name)
+                if (listener := self._listeners.get(start_event.name)) is not None:
+                    listener.on_started(start_event)
+                elif start_event.name in self.held:
+                    self._early_progress.setdefault(start_event.name, []).append(start_event)
+            for exit_event in message.exited:
+                self._on_exited(exit_event)
 
-    def _on_ended(self, ended: msg.ProcessEnded) -> None:
+    def _on_exited(self, exit_event: msg.ProcessExited) -> None:
         """Pass a process exit to its listener, or buffer it until `resume` attaches one."""
-        self._drop_ticket(ended.name)
-        self._last_signals.pop(ended.name, None)
-        if (owner := self._owners.pop(ended.name, None)) is not None:
-            owner.on_ended(ended)
-        elif ended.name in self._abandoned:
-            self._abandoned.remove(ended.name)
-            self.forget([ended.name])
-        elif ended.name in self.held:
-            self._early_ends[ended.name] = ended
+        self._drop_ticket(exit_event.name)
+        self._last_signals.pop(exit_event.name, None)
+        if (listener := self._listeners.pop(exit_event.name, None)) is not None:
+            listener.on_exited(exit_event)
+        elif exit_event.name in self._abandoned:
+            self._abandoned.remove(exit_event.name)
+            self.forget([exit_event.name])
+        elif exit_event.name in self.held:
+            self._early_exits[exit_event.name] = exit_event
 
     # -- Health --------------------------------------------------------------------------------------------------------
 
@@ -551,18 +555,18 @@ class SupervisorClient:
         """Return a Problem if the supervisor is unresponsive, has been unreachable too long, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._disconnected_at > RECONNECT_S_MAX:
             command = "sudo journalctl -u taskd-tasks" if self._service_socket else f"tail {self._log_path}"
-            text = f"the task supervisor cannot be reached or started: {self.trouble}"
+            text = f"the task supervisor cannot be reached or started: {self.failure_reason}"
             return Problem("supervisor", text, f"check its log: {command}")
         restart = "sudo systemctl restart taskd-tasks" if self._service_socket else f"kill -KILL {self.pid}"
         if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
             sudo = "sudo " if self._service_socket else ""
             advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise kill it and its tasks: {restart}"
             return Problem("supervisor", "the task supervisor is not responding", advice)
-        if self._has_other_protocol:
+        if self._has_protocol_mismatch:
             advice = (
                 f"wait, or kill them and lose their progress since they started or were last snapshotted: {restart}"
             )
-            return Problem("supervisor", FROM_BEFORE_UPGRADE, advice)
+            return Problem("supervisor", OUTDATED_SUPERVISOR_REASON, advice)
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
@@ -572,12 +576,12 @@ class SupervisorClient:
         """
         check = self._machine_check = self._loop.create_future()
         if self._channel is None:
-            self._end_machine_check([])
+            self._finish_machine_check([])
         else:
             self._send(msg.CheckMachine(margin))
         return check
 
-    def _end_machine_check(self, problems: list[Problem]) -> None:
+    def _finish_machine_check(self, problems: list[Problem]) -> None:
         if self._machine_check is not None:
             self._machine_check.set_result(problems)
             self._machine_check = None
@@ -589,11 +593,13 @@ class SupervisorClient:
                 async with asyncio.timeout(PROBE_S):
                     await self._connection_lost.wait()
             if self._connection_lost.is_set():
-                say(logging.ERROR, "lost the connection to the task supervisor", reason=self.trouble)
-                await self._connect_again()
-            elif self._is_outdated and not self._owners and not self._has_dismissed:
+                log_runner_event(
+                    logging.ERROR, "lost the connection to the task supervisor", reason=self.failure_reason
+                )
+                await self._reconnect()
+            elif self._is_outdated and not self._listeners and not self._has_dismissed_recently:
                 self._disconnect()
-                await self._connect_again()  # The outdated supervisor is now idle, so this replaces it.
+                await self._reconnect()  # The outdated supervisor is now idle, so this replaces it.
             else:
                 self._probe()
 
@@ -603,53 +609,55 @@ class SupervisorClient:
             self._send(msg.Probe())
         self._silent_probes += 1
         if self._silent_probes > SILENT_PROBES_MAX:
-            self.trouble = f"it has not responded for {SILENT_PROBES_MAX * PROBE_S:g} s"
+            self.failure_reason = f"it has not responded for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
-    async def _connect_again(self) -> None:
+    async def _reconnect(self) -> None:
         """Reconnect, retrying indefinitely, and then send the messages queued in the meantime.
 
         A process is reported as lost as soon as one connection attempt fails, or if the supervisor no longer holds it.
         """
         held: set[str] = set()
-        known = set(self._owners)
-        earlier_supervisor = self._process
+        known = set(self._listeners)
+        previous_supervisor = self._process
         self._process = None
         while self._channel is None:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     held = {process.name for process in (await self._connect()).held}
             except (OSError, EOFError, ValueError, TimeoutError) as error:
-                self.trouble = _describe_error(error)
-                self._end_as_lost(known)
+                self.failure_reason = _describe_error(error)
+                self._report_lost(known)
                 await asyncio.sleep(1.0)
-        if earlier_supervisor is not None and earlier_supervisor.poll() is None and self._process is None:
-            self._process = earlier_supervisor  # Only the connection was lost.
+        if previous_supervisor is not None and previous_supervisor.poll() is None and self._process is None:
+            self._process = previous_supervisor  # Only the connection was lost.
         self._connection_lost.clear()
         self._silent_probes = 0
-        self._end_as_lost(known - held)
+        self._report_lost(known - held)
         # A process reported as lost must not run concurrently with its retry.
-        for name in (known & held) - self._owners.keys():
+        for name in (known & held) - self._listeners.keys():
             self._abandoned.add(name)
             self.kill(name, "the attempt was abandoned")
         for signal in self._last_signals.values():  # The signal may have been in transit when the connection broke.
             self._send(signal)
-        waiting = self._unsent_messages
+        queued = self._unsent_messages
         self._unsent_messages = []
-        for message, files in waiting:
+        for message, files in queued:
             if isinstance(message, msg.StartProcess):
                 self._send_start(message, files)
             else:
                 self._send(message, files)
 
-    def _end_as_lost(self, names: set[str]) -> None:
+    def _report_lost(self, names: set[str]) -> None:
         """Report these processes as lost, or as never started if their start requests can still be withdrawn."""
-        error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")
-        for name in names & self._owners.keys():
+        error = error_info(
+            "SupervisorLost", f"the process that starts tasks has died: {self.failure_reason or 'killed'}"
+        )
+        for name in names & self._listeners.keys():
             if self._withdraw(name):
-                self._end_unstarted(name, error.message)
+                self._fail_start(name, error.message)
             else:
                 self._last_signals.pop(name, None)
-                self._owners.pop(name).on_lost(name, error)
+                self._listeners.pop(name).on_lost(name, error)
 
 
 def _describe_error(error: Exception) -> str:
@@ -658,9 +666,9 @@ def _describe_error(error: Exception) -> str:
     return str(error) or f"no response within {CONNECT_S_MAX:g} s"
 
 
-def _raise_unless_temporary(answer: msg.FromSupervisor | None) -> None:
+def _raise_unless_temporary(greeting: msg.FromSupervisor | None) -> None:
     """Raise ValueError for a greeting other than Welcome, unless it is a temporary Declined."""
-    if not isinstance(answer, msg.Declined):
+    if not isinstance(greeting, msg.Declined):
         raise ValueError("it sent an unexpected handshake response")
-    if not answer.is_temporary:
-        raise ValueError(answer.reason)
+    if not greeting.is_temporary:
+        raise ValueError(greeting.reason)

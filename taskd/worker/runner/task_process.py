@@ -13,9 +13,9 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from taskd.worker.runner.channels import AnswerPipe, RequestSocket, sending_socket
-from taskd.worker.runner.output.memory_capture import make_file
-from taskd.worker.runner.supervisor_client import ProcessOwner, SupervisorClient
+from taskd.worker.runner.channels import RequestSocket, ResponsePipe, sending_socket
+from taskd.worker.runner.output.memory_capture import create_memory_file
+from taskd.worker.runner.supervisor_client import ProcessListener, SupervisorClient
 from taskd.worker.supervisor.messages import StartProcess
 
 
@@ -38,10 +38,10 @@ class TaskProcess:
         self._process_ends = ExitStack()
         self._passed_descriptors: list[int] = []
         self._pipe_positions: list[int] = []
-        self._pipes: list[AnswerPipe] = []
+        self._pipes: list[ResponsePipe] = []
         with self:
-            self.stdout = self._output_file(f"taskd-{kind}-stdout")
-            self.stderr = self._output_file(f"taskd-{kind}-stderr")
+            self.stdout = self._add_output_file(f"taskd-{kind}-stdout")
+            self.stderr = self._add_output_file(f"taskd-{kind}-stderr")
 
     def __enter__(self) -> Self:
         return self
@@ -58,32 +58,37 @@ class TaskProcess:
         self._passed_descriptors.append(descriptor)
         return descriptor
 
-    def add_answers(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> AnswerPipe:
+    def add_reply_pipe(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> ResponsePipe:
         """Give the process a pipe for its replies."""
-        pipe = self._worker_ends.enter_context(closing(AnswerPipe(on_frame, on_unreadable)))
+        pipe = self._worker_ends.enter_context(closing(ResponsePipe(on_frame, on_unreadable)))
         self._pipe_positions.append(len(self._passed_descriptors))
         self._pipes.append(pipe)
-        self.add_file(pipe.their_end)
+        self.add_file(pipe.child_fd)
         return pipe
 
-    def add_requests(self) -> RequestSocket:
+    def add_request_socket(self) -> RequestSocket:
         """Give the process a socket from which it reads frames."""
         requests = self._worker_ends.enter_context(closing(RequestSocket()))
-        self.add_file(requests.their_end)
+        self.add_file(requests.child_fd)
         return requests
 
-    def add_packets(self) -> socket.socket:
+    def add_packet_socket(self) -> socket.socket:
         """Give the process a socket from which it reads single messages."""
-        ours, theirs = sending_socket(socket.SOCK_SEQPACKET)
-        self.add_file(theirs)
-        return self._worker_ends.enter_context(ours)
+        worker_end, process_end = sending_socket(socket.SOCK_SEQPACKET)
+        self.add_file(process_end)
+        return self._worker_ends.enter_context(worker_end)
 
-    def at_close(self, close: Callable[[], object]) -> None:
+    def add_close_callback(self, callback: Callable[[], object]) -> None:
         """Register a callback that runs when the connections are closed."""
-        self._worker_ends.callback(close)
+        self._worker_ends.callback(callback)
 
     def start(
-        self, message: StartProcess, owner: ProcessOwner, stored: Sequence[int] = (), *, shares_output: bool = False
+        self,
+        message: StartProcess,
+        listener: ProcessListener,
+        input_fds: Sequence[int] = (),
+        *,
+        shares_output: bool = False,
     ) -> None:
         """Ask the supervisor to start the process.
 
@@ -93,17 +98,19 @@ class TaskProcess:
             shares_output: Let the process write directly to the worker's files rather than through its shim. Use this
                 only for the administrator's code.
         """
-        for descriptor in stored:
+        for descriptor in input_fds:
             self.add_file(os.dup(descriptor))
         # The positions of the files that the shim replaces with pipes. Positions 0 and 1 are stdout and stderr.
         piped = tuple(self._pipe_positions) if shares_output else (0, 1, *self._pipe_positions)
         self._process_ends.pop_all()  # The supervisor takes ownership of these descriptors.
-        message = replace(message, descriptors=len(self._passed_descriptors), stored=len(stored), piped=piped)
-        self._supervisor.start(message, owner, self._passed_descriptors)
+        message = replace(
+            message, descriptors=len(self._passed_descriptors), input_fd_count=len(input_fds), piped=piped
+        )
+        self._supervisor.start(message, listener, self._passed_descriptors)
 
-    def _output_file(self, name: str) -> int:
+    def _add_output_file(self, name: str) -> int:
         """Create an in-memory file for the process's stdout or stderr, and return the worker's descriptor for it."""
-        descriptor = make_file(name)
+        descriptor = create_memory_file(name)
         self._worker_ends.callback(os.close, descriptor)
         self.add_file(os.dup(descriptor))
         return descriptor
@@ -122,10 +129,10 @@ class TaskProcess:
         """Kill the process and its descendants if their combined memory usage currently exceeds `limit_bytes`."""
         self._supervisor.check_memory(self.name, limit_bytes)
 
-    def read_rest(self) -> None:
+    def drain_replies(self) -> None:
         """Read any remaining replies that the process sent before it exited."""
         for pipe in self._pipes:
-            pipe.read_rest()
+            pipe.read_remaining()
 
     def close(self) -> None:
         """Close the connections once the process has exited."""

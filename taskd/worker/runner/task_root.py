@@ -15,24 +15,24 @@ from taskd.util.system import mounts, paths
 from taskd.worker.supervisor.workdirs import remove_contents
 
 
-def task_root(worker_directory: Path) -> Path:
+def choose_task_root(worker_directory: Path) -> Path:
     """Return the task root for a new supervisor, or `worker_directory` on error or on a shared home.
 
     Call this only while no supervisor is running, because it may move retained directories.
     """
-    state = worker_directory.parent
-    if not paths.is_of_host(str(state)):
+    state_directory = worker_directory.parent
+    if not paths.is_per_host_state_directory(str(state_directory)):
         return worker_directory
-    root = state.parent.with_name(paths.TASK_ROOT_NAME)
+    root = state_directory.parent.with_name(paths.TASK_ROOT_NAME)
     link = worker_directory / paths.TASK_ROOT_LINK_NAME
-    if link.is_symlink() or _claim(root, link):
+    if link.is_symlink() or _try_claim(root, link):
         with contextlib.suppress(OSError):
-            _move_kept_directories(worker_directory, root)
+            _migrate_task_directories(worker_directory, root)
         return root
     return worker_directory
 
 
-def _claim(root: Path, link: Path) -> bool:
+def _try_claim(root: Path, link: Path) -> bool:
     """Claim `root` by creating the symlink, unless the file system is shared or another host has claimed it.
 
     The link is created before the check, so if two hosts race, at least one sees the other.
@@ -44,21 +44,25 @@ def _claim(root: Path, link: Path) -> bool:
         link.symlink_to(os.path.relpath(root, link.parent))
     except OSError:
         return False
-    state = link.parents[1]
-    if any(os.path.islink(other / link.relative_to(state)) for other in state.parent.iterdir() if other != state):
+    state_directory = link.parents[1]
+    if any(
+        os.path.islink(other / link.relative_to(state_directory))
+        for other in state_directory.parent.iterdir()
+        if other != state_directory
+    ):
         link.unlink()
         return False
     return True
 
 
-def _move_kept_directories(old: Path, root: Path) -> None:
+def _migrate_task_directories(old_root: Path, root: Path) -> None:
     """Move the task directories that an older version stored in `old_root`. Idempotent. Raises OSError.
 
     The cache is deleted rather than moved, because Python environments embed their own path.
     """
     root.mkdir(mode=0o700, exist_ok=True)
     for name in ("tasks.holders", "tasks.index", "tasks"):
-        if (old / name).exists() and not (root / name).exists():
-            (old / name).rename(root / name)
-    if remove_contents(str(old / "cache")):
-        (old / "cache").rmdir()
+        if (old_root / name).exists() and not (root / name).exists():
+            (old_root / name).rename(root / name)
+    if remove_contents(str(old_root / "cache")):
+        (old_root / "cache").rmdir()

@@ -24,21 +24,21 @@ class FailingGroups:
         self._failures: dict[GroupKey, int] = {}
         self._held_by: dict[GroupKey, AttemptKey] = {}
 
-    def on_ended(self, ended: AttemptEnded, spec: TaskSpec) -> None:
+    def record_outcome(self, finished: AttemptEnded, spec: TaskSpec) -> None:
         """Count an outcome, and hold the group back after a 503 or on reaching FAILURE_THRESHOLD."""
-        group = group_of(ended.key.task_id, spec)
-        if ended.outcome == _OK:
+        group = group_of(finished.key.task_id, spec)
+        if finished.outcome == _OK:
             self._failures.pop(group, None)
-        elif ended.outcome == Outcome.UNAVAILABLE:
-            self._held_by[group] = ended.key
-        elif is_failure(Outcome(ended.outcome)) and group != ended.key.task_id:
+        elif finished.outcome == Outcome.UNAVAILABLE:
+            self._held_by[group] = finished.key
+        elif is_failure(Outcome(finished.outcome)) and group != finished.key.task_id:
             self._failures[group] = self._failures.pop(group, 0) + 1
             if self._failures[group] == FAILURE_THRESHOLD:
-                self._held_by[group] = ended.key
+                self._held_by[group] = finished.key
             if len(self._failures) > GROUPS_MAX:
                 del self._failures[next(iter(self._failures))]
 
-    def held(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
+    def held_groups(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
         """Return the groups that must not start now.
 
         Failures from other terms do not count, because the leader of `term` may never see their tasks.

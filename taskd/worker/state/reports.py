@@ -23,44 +23,44 @@ class ReportBatch:
 
     def __init__(self) -> None:
         self._started: dict[AttemptKey, None] = {}
-        self._ended: list[AttemptEnded] = []
+        self._finished: list[AttemptEnded] = []
         self._reported_at = -REPORT_S
 
-    def add(self, started: Iterable[AttemptKey], ended: list[AttemptEnded]) -> None:
+    def add(self, started: Iterable[AttemptKey], finished: list[AttemptEnded]) -> None:
         for key in started:
             self._started[key] = None
         if self._started:
-            for attempt in ended:
+            for attempt in finished:
                 self._started.pop(attempt.key, None)
-        self._ended += ended
+        self._finished += finished
 
     def make_due(self, now: float) -> None:
         """Make the batch due now, because the leader is waiting for one of its reports."""
         self._reported_at = now - REPORT_S
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the batch, for example when the caller reports all starts and outcomes itself."""
         self._started = {}
-        self._ended = []
+        self._finished = []
 
-    def due_at(self, waiting: int, slots: int) -> float | None:
+    def due_at(self, waiting_count: int, slots: int) -> float | None:
         """Return when to send the batch, or None if it is empty.
 
         Returns 0 (immediately) if `waiting_count` shows that the worker is about to run out of attempts.
         """
-        if not self._started and not self._ended:
+        if not self._started and not self._finished:
             return None
-        has_backlog = waiting > BACKLOG_FACTOR * len(self._ended) + slots
+        has_backlog = waiting_count > BACKLOG_FACTOR * len(self._finished) + slots
         return self._reported_at + REPORT_S if has_backlog else 0.0
 
     def take(self, now: float) -> tuple[list[AttemptKey], list[AttemptEnded]]:
         """Clear the batch and return (started attempts that are still running, outcomes)."""
-        reports = list(self._started), self._ended
-        self.forget()
+        reports = list(self._started), self._finished
+        self.clear()
         self._reported_at = now
         return reports
 
 
-def finished_messages(ended: list[AttemptEnded]) -> Iterator[Finished]:
+def finished_messages(finished: list[AttemptEnded]) -> Iterator[Finished]:
     """Split outcomes into messages of at most ATTEMPTS_MAX attempts and about FINISHED_BYTES_MAX."""
-    return map(Finished, batches(ended, lambda attempt: len(attempt.report), FINISHED_BYTES_MAX, ATTEMPTS_MAX))
+    return map(Finished, batches(finished, lambda attempt: len(attempt.report), FINISHED_BYTES_MAX, ATTEMPTS_MAX))

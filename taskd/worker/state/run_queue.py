@@ -16,9 +16,9 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.devices import DeviceLoads, devices_of, variable_of
+from taskd.core.tasks.devices import DeviceLoads, device_variable_name, devices_of
 from taskd.core.tasks.groups import GroupKey, group_of
-from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
+from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slot_parts_by_type, slots_for_parts
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, SERVICE_TIMEOUT_S, TaskSpec
 from taskd.protocol.messages import AttemptDevices, AttemptKey, DeviceNames, Offer
 
@@ -47,7 +47,7 @@ class _DeviceHolder(Struct, frozen=True):
     devices: DeviceNames
 
 
-_NOTIFYING = Allocation({}, parts=0, is_notify=True)
+_NOTIFY_ALLOCATION = Allocation({}, parts=0, is_notify=True)
 
 
 class RunQueue:
@@ -62,8 +62,8 @@ class RunQueue:
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
         # Calls whose service was at capacity, by service. They leave `_waiting` to avoid head-of-line blocking.
         self._throttled: dict[str, deque[AttemptKey]] = {}
-        self._open_calls: Counter[str] = Counter()  # by service
-        self._notifying = 0
+        self._in_flight_calls: Counter[str] = Counter()  # by service
+        self._running_notify_count = 0
         self._exclusive_count = 0
         self._used: Counter[str] = Counter()
         self._sharing_count = 0  # running calls in shared slots
@@ -76,7 +76,7 @@ class RunQueue:
         self.offer = offer
         self._handler_types = frozenset(handler.type for handler in offer.handlers)
         self._services = offer.services_by_type()
-        self._parts_by_type = parts_by_type(offer)
+        self._parts_by_type = slot_parts_by_type(offer)
         self._device_loads = DeviceLoads(offer.devices)
         for holder in self._device_holders.values():
             self._device_loads.add(holder.amounts, holder.devices)
@@ -109,14 +109,16 @@ class RunQueue:
 
     def _with_whole_worker(self, spec: TaskSpec) -> TaskSpec:
         """Return the spec of an exclusive task, modified to request all of this worker's CPUs and GPUs."""
-        whole = {name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount}
-        return replace(spec, resources=spec.resources | whole)
+        all_resources = {
+            name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount
+        }
+        return replace(spec, resources=spec.resources | all_resources)
 
-    def returning_files(self, owners: Container[str]) -> list[AttemptKey]:
+    def attempts_with_fetch(self, owners: Container[str]) -> list[AttemptKey]:
         """Return the waiting attempts of `owners` that upload result files."""
         return [key for key, spec in self._specs.items() if spec.owner in owners and spec.returns_files]
 
-    def of_groups(self, groups: Container[GroupKey]) -> list[AttemptKey]:
+    def attempts_in_groups(self, groups: Container[GroupKey]) -> list[AttemptKey]:
         """Return the waiting attempts that belong to `groups`."""
         return [key for key, spec in self._specs.items() if group_of(key.task_id, spec) in groups]
 
@@ -129,9 +131,9 @@ class RunQueue:
     def resume(self, key: AttemptKey, spec: TaskSpec) -> Allocation:
         """Account for an already running attempt, even if it no longer fits because the offer has shrunk."""
         if spec.type == NOTIFY:
-            self._notifying += 1
-            return _NOTIFYING
-        amounts = self._amounts(spec, is_short=False)
+            self._running_notify_count += 1
+            return _NOTIFY_ALLOCATION
+        amounts = self._required_amounts(spec, is_short=False)
         self._used.update(amounts)
         if devices := devices_of(spec):
             self._hold_devices(key, amounts, devices)
@@ -140,16 +142,16 @@ class RunQueue:
 
     def release(self, key: AttemptKey, allocation: Allocation) -> None:
         """Free the slot and resources of an attempt whose processes have exited."""
-        self._notifying -= allocation.is_notify
+        self._running_notify_count -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
         for name, amount in allocation.amounts.items():
             self._used[name] -= amount
         if allocation.parts:
             self._count_shared(allocation, -1)
         if allocation.service:
-            self._open_calls[allocation.service] -= 1
-            if not self._open_calls[allocation.service]:
-                del self._open_calls[allocation.service]
+            self._in_flight_calls[allocation.service] -= 1
+            if not self._in_flight_calls[allocation.service]:
+                del self._in_flight_calls[allocation.service]
         if self._device_holders and (holder := self._device_holders.pop(key, None)):
             self._device_loads.add(holder.amounts, holder.devices, -1)
 
@@ -183,28 +185,28 @@ class RunQueue:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
-    def take_fitting(self, running: int) -> list[Startable]:
+    def take_startable(self, running_count: int) -> list[Startable]:
         """Dequeue, in order, the waiting attempts that fit alongside `running_count` running attempts.
 
         Smaller attempts may overtake one that does not fit. It does not wait long, because the leader sends no more
         than fits. The returned specs list each attempt's devices in their environment.
         """
-        fitting: list[Startable] = []
-        running -= self._notifying
+        startable: list[Startable] = []
+        running_count -= self._running_notify_count
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(key for key in self._waiting if key in self._specs)
         for name, throttled in list(self._throttled.items()):
-            fitting += self._take_from(throttled, running + len(fitting))
+            startable += self._take_from(throttled, running_count + len(startable))
             if not throttled:
                 del self._throttled[name]
         if self._waiting:
-            fitting += self._take_from(self._waiting, running + len(fitting))
+            startable += self._take_from(self._waiting, running_count + len(startable))
         if self._notifications:
-            fitting += self._take_notifications()
-        return fitting
+            startable += self._take_notifications()
+        return startable
 
-    def _take_from(self, waiting: deque[AttemptKey], running: int) -> list[Startable]:
-        fitting: list[Startable] = []
+    def _take_from(self, waiting: deque[AttemptKey], running_count: int) -> list[Startable]:
+        startable: list[Startable] = []
         skipped: list[AttemptKey] = []
         specs = self._specs
         while waiting and len(skipped) < SCANNED_MAX:
@@ -214,18 +216,20 @@ class RunQueue:
                 waiting.popleft()  # The attempt was cancelled or requeued.
                 continue
             service = self._services.get(spec.type)
-            if service is not None and 0 < service.max_concurrent <= self._open_calls[service.name]:
+            if service is not None and 0 < service.max_concurrent <= self._in_flight_calls[service.name]:
                 if waiting is not self._waiting:
                     break
                 self._throttled.setdefault(service.name, deque()).append(waiting.popleft())
                 continue
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
             slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
-            has_slot = self._has_slot(slot_parts, is_concurrent, running + len(fitting)) or self._needs_no_slot(spec)
-            if not self._may_start(spec) or not has_slot:
+            has_slot = self._has_slot(slot_parts, is_concurrent, running_count + len(startable)) or self._needs_no_slot(
+                spec
+            )
+            if not self._exclusivity_allows(spec) or not has_slot:
                 break
             waiting.popleft()
-            amounts = self._amounts(spec, is_short=slot_parts > 0)
+            amounts = self._required_amounts(spec, is_short=slot_parts > 0)
             if amounts and any(
                 self._used[name] + amount > self.offer.capacity.get(name, 0) for name, amount in amounts.items()
             ):
@@ -251,13 +255,13 @@ class RunQueue:
                 service="" if service is None else service.name,
             )
             if service is not None:
-                self._open_calls[service.name] += 1
+                self._in_flight_calls[service.name] += 1
             if slot_parts:
                 self._count_shared(allocation, 1)
             self._exclusive_count += spec.exclusive
-            fitting.append((key, spec, allocation))
+            startable.append((key, spec, allocation))
         waiting.extendleft(reversed(skipped))
-        return fitting
+        return startable
 
     def default_timeout_s(self, type: str) -> float:
         """Return the time limit for a task of this type that sets none, or 0 for no limit."""
@@ -265,7 +269,7 @@ class RunQueue:
             return service.timeout_s
         return SERVICE_TIMEOUT_S if type == "http" else 0.0
 
-    def _may_start(self, spec: TaskSpec) -> bool:
+    def _exclusivity_allows(self, spec: TaskSpec) -> bool:
         """Whether `spec` can start: nothing starts alongside an exclusive task, and none alongside shared slots.
 
         Counting CPUs is not enough, because calls in shared slots reserve none.
@@ -274,11 +278,11 @@ class RunQueue:
 
     def _take_notifications(self) -> Iterator[Startable]:
         """Dequeue `notify` attempts up to NOTIFYING_MAX. They need no slot, but the worker must be available."""
-        while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:
+        while self._notifications and self._running_notify_count < NOTIFYING_MAX and self.offer.slots:
             key = self._notifications.popleft()
             if (spec := self._specs.pop(key, None)) is not None:
-                self._notifying += 1
-                yield key, spec, _NOTIFYING
+                self._running_notify_count += 1
+                yield key, spec, _NOTIFY_ALLOCATION
 
     def _parts_of_short_call(self, type: str) -> int:
         """Return how many parts of a shared slot a call takes, or 0 if it takes a whole slot.
@@ -290,11 +294,11 @@ class RunQueue:
             return 0
         return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)
 
-    def _has_slot(self, parts: int, is_concurrent: bool, running: int) -> bool:
+    def _has_slot(self, parts: int, is_concurrent: bool, running_count: int) -> bool:
         """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0."""
-        whole_slots = running - self._sharing_count + (0 if parts else 1)
-        short_slots = slots_for(self._short_parts + (0 if is_concurrent else parts))
-        concurrent_slots = slots_for(self._concurrent_parts + (parts if is_concurrent else 0))
+        whole_slots = running_count - self._sharing_count + (0 if parts else 1)
+        short_slots = slots_for_parts(self._short_parts + (0 if is_concurrent else parts))
+        concurrent_slots = slots_for_parts(self._concurrent_parts + (parts if is_concurrent else 0))
         return whole_slots + short_slots + concurrent_slots <= self.offer.slots
 
     def _needs_no_slot(self, spec: TaskSpec) -> bool:
@@ -302,17 +306,17 @@ class RunQueue:
 
         The leader limits their number.
         """
-        return spec.exec_of is not None and self.offer.closed_by == "disk"
+        return spec.exec_of is not None and self.offer.unavailable_code == "disk"
 
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
-        is_known = spec.type in offer.types or spec.type in self._handler_types or spec.type in self._services
-        if not is_known or (offer.slots <= 0 and not self._needs_no_slot(spec)):
+        is_supported = spec.type in offer.types or spec.type in self._handler_types or spec.type in self._services
+        if not is_supported or (offer.slots <= 0 and not self._needs_no_slot(spec)):
             return False
         return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
 
-    def _amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
+    def _required_amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
         """Return the resources to reserve. Short calls queue inside their processes and reserve none by default."""
         if is_short and not spec.resources:
             return {}
@@ -323,5 +327,5 @@ class RunQueue:
 
 
 def _with_devices(spec: TaskSpec, devices: DeviceNames) -> TaskSpec:
-    variables = {variable_of(resource): ",".join(names) for resource, names in devices.items()}
+    variables = {device_variable_name(resource): ",".join(names) for resource, names in devices.items()}
     return replace(spec, env=spec.env | variables)

@@ -20,50 +20,52 @@ from taskd.core import events as ev
 from taskd.core.batches import batches
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import (
-    Begin,
+    AbortDelivery,
     CacheArchives,
     ConnectStream,
     Effect,
-    EndDelivery,
     Exit,
     Follow,
     Kill,
+    LaunchRequest,
     Log,
+    RecallCalls,
     Send,
     SendSignal,
     Start,
-    TakeBack,
     Terminate,
     WriteJournal,
 )
-from taskd.core.epochs import is_absurd
-from taskd.core.tasks.bounds import bounded_end, bounded_start
+from taskd.core.epochs import is_implausible_epoch
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
-from taskd.core.tasks.deliveries import owners_at_bound
+from taskd.core.tasks.deliveries import owners_at_delivery_limit
+from taskd.core.tasks.size_limits import sanitize_attempt_ended, sanitize_attempt_started
 from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import IDLE_S_MAX, NOTHING_OFFERED
-from taskd.worker.state.begun_attempt import BegunAttempt
+from taskd.protocol.messages import EMPTY_OFFER, IDLE_S_MAX
 from taskd.worker.state.failing_groups import FailingGroups
-from taskd.worker.state.idle_time import IDLE_CHECK_S, count_idle_time
+from taskd.worker.state.idle_time import IDLE_CHECK_S, update_idle_times
+from taskd.worker.state.launched_attempt import LaunchedAttempt
 from taskd.worker.state.reports import ReportBatch, finished_messages
 from taskd.worker.state.run_queue import RunQueue
 
 HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0
 # Service changes are coalesced because users can trigger them, and the leader disconnects workers that flood it.
-SERVICES_OFFER_GAP_S = 0.01
+SERVICES_OFFER_INTERVAL_S = 0.01
 PREEMPTION_GRACE_S_MAX = 600.0  # Another user may be waiting, so a task's owner cannot choose an arbitrary delay.
 PROGRESS_S = 1.0  # Interval between progress messages.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
-STOP_ACKNOWLEDGED_S = 5.0
+STOP_ACK_TIMEOUT_S = 5.0
 # A second cancel cuts the grace period short if it arrives this long after SIGTERM. Scripts retry sooner.
 REPEATED_CANCEL_S = 10.0
-INTERRUPTED_S = 2.0  # Delay from SIGTERM to SIGKILL for a call that outlasts the shutdown grace period.
+INTERRUPT_GRACE_S = 2.0  # Delay from SIGTERM to SIGKILL for a call that outlasts the shutdown grace period.
 # How long a restart waits for interrupted calls after the grace period. They die with the worker regardless.
-RESTART_S = INTERRUPTED_S + 1.0
-DELIVERIES_WAIT = ErrorInfo("DeliveriesWait", "its owner's earlier results have not been uploaded from this worker yet")
+RESTART_TIMEOUT_S = INTERRUPT_GRACE_S + 1.0
+DELIVERY_BACKLOG_ERROR = ErrorInfo(
+    "DeliveriesWait", "its owner's earlier results have not been uploaded from this worker yet"
+)
 
 
 class Worker:
@@ -82,16 +84,16 @@ class Worker:
         self.leader: int | None = None
         self.is_stopping = False
         self._keeps_tasks = False  # this stop is a restart, so commands keep running
-        self._hurried_because = ""  # why the stop does not wait for result uploads
+        self._forced_stop_reason = ""  # why the stop does not wait for result uploads
         self._is_registered = False
         self._offered_at = -inf
         self._schedulers: dict[int, None] = {}  # node IDs of the connected schedulers
-        self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
+        self._unacknowledged_at_last_inventory: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
         self._failing_groups = FailingGroups()
-        self._running: dict[msg.AttemptKey, BegunAttempt] = {}
+        self._running: dict[msg.AttemptKey, LaunchedAttempt] = {}
         # The subset of `_running` that has released its slots.
-        self._deliveries: dict[msg.AttemptKey, BegunAttempt] = {}
+        self._deliveries: dict[msg.AttemptKey, LaunchedAttempt] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
@@ -102,7 +104,7 @@ class Worker:
         self._newly_started: dict[msg.AttemptKey, None] = {}  # started this tick, or changed in a way the leader needs
         self._has_progress = False  # some progress has not yet been sent to the leader
         self._term_proof = b""  # the leader's signature of our term, which schedulers require from workers
-        self._newly_ended: list[msg.AttemptEnded] = []  # attempts that finished this tick
+        self._newly_finished: list[msg.AttemptEnded] = []  # attempts that finished this tick
         self._report_batch = ReportBatch()
         self._newly_acknowledged: list[msg.AttemptKey] = []
 
@@ -116,11 +118,11 @@ class Worker:
         self.term = event.term
         self._term_proof = event.proof
         self._newest_attempt = event.newest
-        for ended in event.unacknowledged:
-            self._unacknowledged[ended.key] = ended
+        for finished in event.unacknowledged:
+            self._unacknowledged[finished.key] = finished
         for held in event.held:
             if held.key not in self._unacknowledged:
-                self._running[held.key] = BegunAttempt(
+                self._running[held.key] = LaunchedAttempt(
                     held.spec,
                     self._run_queue.resume(held.key, held.spec),
                     now,
@@ -146,16 +148,18 @@ class Worker:
         if self.term is not None and term.rank() < self.term.rank():
             # Tell the scheduler why we do not follow it. Its disk may be new or restored, with a very old epoch.
             self._log("warning", "term rejected: this worker follows a newer leader", peer=sender, epoch=term.epoch)
-            self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._term_proof)))
+            self._effects.append(Send(sender, msg.Register(EMPTY_OFFER, (), (), self.term, self._term_proof)))
             return
-        known = self.term.epoch if self.term is not None else None
-        if is_absurd(term.epoch, known):
-            self._log("error", "term rejected: its epoch is impossible", peer=sender, epoch=term.epoch, known=known)
+        known_epoch = self.term.epoch if self.term is not None else None
+        if is_implausible_epoch(term.epoch, known_epoch):
+            self._log(
+                "error", "term rejected: its epoch is impossible", peer=sender, epoch=term.epoch, known=known_epoch
+            )
             return
         if sender == self.leader and term == self.term:
             if message.proof != self._term_proof:  # The cluster key has been rotated.
                 self._term_proof = message.proof
-                self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
+                self._effects.append(WriteJournal(term, launched=[], ended=[], acknowledged=[], proof=self._term_proof))
                 self._notify_schedulers()
             return  # A duplicate. A second Register could race with attempts sent in response to the first.
         self.term = term
@@ -163,7 +167,7 @@ class Worker:
         self._term_proof = message.proof
         self._is_registered = False
         self._timers.clear("inventory")
-        self._effects.append(WriteJournal(term, begun=[], ended=[], acknowledged=[], proof=self._term_proof))
+        self._effects.append(WriteJournal(term, launched=[], ended=[], acknowledged=[], proof=self._term_proof))
         self._effects.append(Follow(sender, term))
         self._notify_schedulers()
         self._register(sender, term, now)
@@ -201,9 +205,11 @@ class Worker:
         self._runs_seen = 0
         self._send_started([key for key, running in self._running.items() if running.started_utc or running.progress])
         self._send_usage()
-        self._report_batch.forget()
-        fresh = {ended.key for ended in self._newly_ended}  # Sent at the end of this tick.
-        self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
+        self._report_batch.clear()
+        newly_finished_keys = {finished.key for finished in self._newly_finished}  # Sent at the end of this tick.
+        self._send_finished(
+            [finished for key, finished in self._unacknowledged.items() if key not in newly_finished_keys]
+        )
         self._timers.set("inventory", now + INVENTORY_S)
 
     def on_peer_up(self, event: ev.PeerUp, now: float) -> None:
@@ -212,7 +218,7 @@ class Worker:
             self._schedulers[event.node.node_id] = None
             self._effects.append(Send(event.node.node_id, self._leading_message))
 
-    def on_collided(self, event: ev.Collided, now: float) -> None:
+    def on_collided(self, event: ev.NodeIdCollided, now: float) -> None:
         """Handle a duplicate node ID: exit, or just log an error if we already have a leader."""
         if "scheduler" in self.node.roles:
             return  # The scheduler role handles the collision.
@@ -251,9 +257,9 @@ class Worker:
     def _effective_offer(self) -> msg.Offer:
         """The offer to report to the leader. It has no slots while the worker restarts or stops."""
         if self._keeps_tasks:
-            return replace(self.offer, slots=0, closed="restarting", closed_by="restart")
+            return replace(self.offer, slots=0, unavailable_reason="restarting", unavailable_code="restart")
         if self.is_stopping:
-            return replace(NOTHING_OFFERED, excused_until_utc=self.offer.excused_until_utc)
+            return replace(EMPTY_OFFER, excused_until_utc=self.offer.excused_until_utc)
         return self.offer
 
     def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
@@ -275,13 +281,15 @@ class Worker:
                 spec = decode_spec(assignment.spec)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
-                text = ErrorInfo("UnreadableTask", f"this worker cannot read the task's specification: {error}")
+                error_details = ErrorInfo(
+                    "UnreadableTask", f"this worker cannot read the task's specification: {error}"
+                )
                 self._record_outcome(
-                    msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text)))
+                    msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=error_details)))
                 )
                 continue
             if self.is_stopping or not self._run_queue.could_run(spec):
-                self._give_back(key, now)
+                self._requeue(key, now)
                 continue
             self._run_queue.add(key, spec)
 
@@ -292,27 +300,27 @@ class Worker:
         for key in message.keys:
             running = self._running.get(key)
             if running is not None and running.is_delivering and message.is_repeated:
-                self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
-            elif running is not None and message.is_given_up:
+                self._effects.append(AbortDelivery(key, "the task was cancelled a second time"))
+            elif running is not None and message.is_abandoned:
                 self._preempt(key, now, running.spec.grace_s)
             elif running is not None:
-                is_impatient = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
-                self._terminate(key, now, 0.0 if is_impatient else running.spec.grace_s)
+                should_kill_now = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
+                self._terminate(key, now, 0.0 if should_kill_now else running.spec.grace_s)
             elif key not in self._unacknowledged:
-                self._give_back(key, now)  # The attempt is waiting or unknown; either way it will never run.
+                self._requeue(key, now)  # The attempt is waiting or unknown; either way it will never run.
 
     def on_recall(self, sender: int, message: msg.Recall, now: float) -> None:
         """Requeue the recalled attempts that have not started."""
         if not self._is_from_leader(sender, message.term):
             return
-        with_runners = []
+        queued_in_handlers = []
         for key in message.keys:
             if key in self._run_queue:
-                self._give_back(key, now)
+                self._requeue(key, now)
             elif key in self._running and self._running[key].may_be_queued:
-                with_runners.append(key)
-        if with_runners:
-            self._effects.append(TakeBack(with_runners))
+                queued_in_handlers.append(key)
+        if queued_in_handlers:
+            self._effects.append(RecallCalls(queued_in_handlers))
 
     def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
         """Stop a running attempt, so that the leader can queue its task again."""
@@ -336,25 +344,25 @@ class Worker:
         if self._is_from_leader(sender, message.term) and not self.is_stopping:
             self._effects.append(CacheArchives(message.archives))
 
-    def _give_back(self, key: msg.AttemptKey, now: float, obstacle: ErrorInfo | None = None) -> None:
+    def _requeue(self, key: msg.AttemptKey, now: float, start_failure: ErrorInfo | None = None) -> None:
         """Finish an unstarted attempt so that the leader requeues its task. The outcome is resent until acknowledged.
 
         With a `start_failure`, the leader backs off before sending such a task again.
         """
         self._run_queue.discard(key)
         self._report_batch.make_due(now)
-        if obstacle is None:
+        if start_failure is None:
             self._record_outcome(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
         else:
             self._record_outcome(
-                msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=obstacle)))
+                msg.AttemptEnded(key, Outcome.RETURNED, 0.0, self.utc(now), encode(Report(error=start_failure)))
             )
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
         """Drop the outcomes that the leader has recorded."""
         # Do this first, because the acknowledgment releases failing task groups. The attempts waiting here were sent
         # before the leader saw the failures.
-        self._give_back_failing(now)
+        self._requeue_failing_groups(now)
         for key in message.keys:
             if self._unacknowledged.pop(key, None) is not None:
                 self._newly_acknowledged.append(key)
@@ -363,7 +371,7 @@ class Worker:
 
     def on_progressed(self, event: ev.Progressed, now: float) -> None:
         """Record the starts, progress and outcomes reported by the runners, and set the timeouts of started calls."""
-        for started in map(bounded_start, event.started):
+        for started in map(sanitize_attempt_started, event.started):
             running = self._running.get(started.key)
             if running is None:
                 continue
@@ -372,17 +380,17 @@ class Worker:
             if started.progress is not None:
                 self._record_progress(started.key, running, started.progress, now)
             elif has_just_started and running.progress is not None:
-                running.advance(msg.NO_PROGRESS, now)  # Setup is complete.
+                running.update_progress(msg.NO_PROGRESS, now)  # Setup is complete.
             if has_just_started:
                 running.started_utc = started.started_utc
                 running.started_awake_at = self._awake(now)
                 self._newly_started[started.key] = None
                 if started.key.number > 1:  # It may have crashed a worker, and `crash_limit` counts reported starts.
                     self._report_batch.make_due(now)
-            has_new_copies = started.copies is not None and started.copies != running.copies
-            has_new_size = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
-            if has_new_copies or has_new_size:
-                running.copies = started.copies or running.copies
+            has_new_snapshots = started.snapshots is not None and started.snapshots != running.snapshots
+            has_new_memory_usage = started.memory_bytes not in (0, running.memory_bytes)  # 0: not measured
+            if has_new_snapshots or has_new_memory_usage:
+                running.snapshots = started.snapshots or running.snapshots
                 running.memory_bytes = started.memory_bytes or running.memory_bytes
                 if self._is_registered:
                     self._send_started([started.key])
@@ -395,25 +403,25 @@ class Worker:
                 self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s)
             elif has_just_started:
                 # Runners report a start after a short delay. The delay counts as runtime, but a clock jump must not.
-                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.begun_at)
+                ran_s = min(max(0.0, self.utc(now) - started.started_utc), now - running.launched_at)
                 self._attempt_deadlines.set(("timeout", started.key), now + running.timeout_s - ran_s)
-        for ended in map(bounded_end, event.ended):
-            self._on_ended(ended)
+        for finished in map(sanitize_attempt_ended, event.ended):
+            self._on_attempt_finished(finished)
         if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
-            self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACKNOWLEDGED_S))
+            self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACK_TIMEOUT_S))
 
     def _record_progress(
-        self, key: msg.AttemptKey, running: BegunAttempt, progress: msg.AttemptProgress, now: float
+        self, key: msg.AttemptKey, running: LaunchedAttempt, progress: msg.AttemptProgress, now: float
     ) -> None:
         """Record an attempt's progress, and free its slot when its delivery begins.
 
         Three changes are reported to the leader in this tick. The start of a delivery and a change in whether the file
         store is full affect which tasks can start here, and a client may be following the start of an upload.
         """
-        before = running.progress or msg.NO_PROGRESS
+        previous = running.progress or msg.NO_PROGRESS
         is_new_delivery = progress.is_delivery and key not in self._deliveries
-        has_changed_upload = progress.is_store_full != before.is_store_full or progress.archive != before.archive
-        self._has_progress |= running.advance(progress, now)
+        has_changed_upload = progress.is_store_full != previous.is_store_full or progress.archive != previous.archive
+        self._has_progress |= running.update_progress(progress, now)
         if is_new_delivery:
             self._deliveries[key] = running
             self._run_queue.release(key, running.allocation)
@@ -421,9 +429,9 @@ class Worker:
             self._newly_started[key] = None
             self._report_batch.make_due(now)
 
-    def _on_ended(self, ended: msg.AttemptEnded) -> None:
+    def _on_attempt_finished(self, finished: msg.AttemptEnded) -> None:
         """Release the resources and timers of a finished attempt, and record its outcome."""
-        key = ended.key
+        key = finished.key
         running = self._running.pop(key, None)
         if running is None:
             return
@@ -431,55 +439,57 @@ class Worker:
             del self._deliveries[key]
         else:
             self._run_queue.release(key, running.allocation)
-        if ended.started_utc:
-            self._run_queue.record_duration(running.spec.type, ended.ended_utc - ended.started_utc)
+        if finished.started_utc:
+            self._run_queue.record_duration(running.spec.type, finished.ended_utc - finished.started_utc)
         if self._attempt_deadlines:
             self._attempt_deadlines.clear(("timeout", key))
             self._attempt_deadlines.clear(("stop", key))
             self._attempt_deadlines.clear(("grace", key))
         self._newly_started.pop(key, None)
-        reported = running.reported_end(ended)
-        self._failing_groups.on_ended(reported, running.spec)
+        reported = running.outcome_for_leader(finished)
+        self._failing_groups.record_outcome(reported, running.spec)
         self._record_outcome(reported)
 
-    def _record_outcome(self, ended: msg.AttemptEnded) -> None:
+    def _record_outcome(self, finished: msg.AttemptEnded) -> None:
         """Queue an outcome for the journal and the leader, and keep it until the leader acknowledges it."""
-        self._unacknowledged[ended.key] = ended
-        self._newly_ended.append(ended)
+        self._unacknowledged[finished.key] = finished
+        self._newly_finished.append(finished)
 
     def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
         """Send SIGTERM unless already sent, and schedule SIGKILL after `grace_s` unless it is already due sooner."""
-        due = self._attempt_deadlines.get(("grace", key))
+        kill_at = self._attempt_deadlines.get(("grace", key))
         if grace_s:
             grace_s += self._running[key].spec.term_delay_s
-        if due is None:
+        if kill_at is None:
             self._effects.append(Terminate(key))
             self._running[key].terminated_at = min(self._running[key].terminated_at, now)
-        if due is None or due > now + grace_s:
+        if kill_at is None or kill_at > now + grace_s:
             self._attempt_deadlines.set(("grace", key), now + grace_s)
 
     def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
         """Stop a running attempt so that its task runs again. A command that has already exited keeps its outcome."""
         running = self._running[key]
         if not running.is_delivering:
-            running.ends_as = running.ends_as or Outcome.PREEMPTED
+            running.outcome_override = running.outcome_override or Outcome.PREEMPTED
         self._terminate(key, now, grace_s)
 
     # -- Node events ---------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """Apply a new offer. All waiting attempts are requeued because they may no longer fit."""
-        before = self.offer
+        previous_offer = self.offer
         self.offer = self._trimmed_offer(event.offer)
         self._run_queue.set_offer(self.offer)
-        changes_only_services = self.offer != before and self.offer == replace(before, services=self.offer.services)
-        if changes_only_services and now < self._offered_at + SERVICES_OFFER_GAP_S:
-            self._timers.set("offer", self._offered_at + SERVICES_OFFER_GAP_S)
+        changes_only_services = self.offer != previous_offer and self.offer == replace(
+            previous_offer, services=self.offer.services
+        )
+        if changes_only_services and now < self._offered_at + SERVICES_OFFER_INTERVAL_S:
+            self._timers.set("offer", self._offered_at + SERVICES_OFFER_INTERVAL_S)
         else:
             self._send_offer(now)
         for key in list(self._run_queue):
-            self._give_back(key, now)
-        if event.ends_running:
+            self._requeue(key, now)
+        if event.stops_running:
             for key, running in self._running.items():
                 self._preempt(key, now, running.spec.grace_s)
 
@@ -491,11 +501,11 @@ class Worker:
 
     def _trimmed_offer(self, offer: msg.Offer) -> msg.Offer:
         """Return `offer` with as many of its handlers as fit in one message."""
-        parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
-        handlers = next(parts, ())
-        if left_out := offer.handlers[len(handlers) :]:
+        handler_batches = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
+        handlers = next(handler_batches, ())
+        if omitted := offer.handlers[len(handlers) :]:
             text = "some handlers are not offered because their descriptions are too large in total"
-            self._log("error", text, count=len(left_out), first=left_out[0].type)
+            self._log("error", text, count=len(omitted), first=omitted[0].type)
         return replace(offer, handlers=handlers)
 
     def on_gpus_renumbered(self, event: ev.GpusRenumbered, now: float) -> None:
@@ -525,36 +535,36 @@ class Worker:
         if self.leader is not None:
             self._effects.append(Send(self.leader, msg.Offering(self._effective_offer)))
         for key in list(self._run_queue):
-            self._give_back(key, now)
-        calls = 0
+            self._requeue(key, now)
+        call_count = 0
         for key, running in self._running.items():
             if running.spec.type != "command":
-                calls += 1
+                call_count += 1
                 self._attempt_deadlines.set(("stop", key), now + event.grace_s)
             elif not event.keeps_tasks:
                 self._preempt(key, now, running.stop_grace_s(event.grace_s))
-        if calls:
-            self._log("info", "waiting for running calls", calls=calls, seconds=event.grace_s)
-        self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
+        if call_count:
+            self._log("info", "waiting for running calls", calls=call_count, seconds=event.grace_s)
+        self._timers.set("stop", now + event.grace_s + (RESTART_TIMEOUT_S if event.keeps_tasks else STOP_ACK_TIMEOUT_S))
 
     def longest_stop_grace_s(self, grace_s: float) -> float:
         """Return the longest delay until SIGKILL if the worker were stopped now with this grace period."""
         return max((it.spec.term_delay_s + it.stop_grace_s(grace_s) for it in self._running.values()), default=grace_s)
 
-    def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
+    def on_stop_hurried(self, event: ev.StopForced, now: float) -> None:
         """Force a stop: skip the rest of the grace period and abandon unfinished result uploads."""
         if not self.is_stopping:
             return
-        self._hurried_because = self._hurried_because or event.reason
+        self._forced_stop_reason = self._forced_stop_reason or event.reason
         for key, running in self._running.items():
             if not self._survives_restart(running):
                 self._attempt_deadlines.clear(("stop", key))
-                self._preempt(key, now, INTERRUPTED_S)
+                self._preempt(key, now, INTERRUPT_GRACE_S)
 
-    def _survives_restart(self, running: BegunAttempt) -> bool:
+    def _survives_restart(self, running: LaunchedAttempt) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
 
-    def assigned(self) -> dict[msg.AttemptKey, TaskSpec]:
+    def assigned_attempts(self) -> dict[msg.AttemptKey, TaskSpec]:
         """Return the attempts that are running or waiting on this worker."""
         return self._run_queue.specs() | {key: running.spec for key, running in self._running.items()}
 
@@ -569,12 +579,12 @@ class Worker:
     @property
     def has_stopped(self) -> bool:
         """Whether nothing is left to do after StopRequested."""
-        is_time_up = self._timers.get("stop") is None
+        has_timed_out = self._timers.get("stop") is None
         if self._keeps_tasks:
-            return is_time_up or all(map(self._survives_restart, self._running.values()))
+            return has_timed_out or all(map(self._survives_restart, self._running.values()))
         if not self.is_stopping or self._running:
             return False
-        return not self._unacknowledged or not self._is_registered or is_time_up
+        return not self._unacknowledged or not self._is_registered or has_timed_out
 
     @property
     def running_count(self) -> int:
@@ -603,22 +613,22 @@ class Worker:
             if timer == "inventory" and self.leader is not None:
                 self._send_inventory(self.leader)
                 self._timers.set("inventory", now + INVENTORY_S)
-                self._send_again()
+                self._resend_overdue_outcomes()
             elif timer == "offer":
                 self._send_offer(now)
             elif timer == "idle" and self._running:
                 self._timers.set("idle", now + IDLE_CHECK_S)
-                self._end_stalled_attempts()
+                self._kill_stalled_attempts()
 
-    def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: BegunAttempt, now: float) -> None:
+    def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: LaunchedAttempt, now: float) -> None:
         """Terminate an attempt on timeout or worker shutdown, or kill it once its grace period expires."""
         if kind == "timeout":
-            running.ends_as = Outcome.TIMEOUT
+            running.outcome_override = Outcome.TIMEOUT
             self._terminate(key, now, running.spec.grace_s)
         elif kind == "stop":
-            self._preempt(key, now, INTERRUPTED_S)
-        elif self._hurried_because and running.spec.type == "command" and not self._survives_restart(running):
-            self._effects.append(EndDelivery(key, self._hurried_because))
+            self._preempt(key, now, INTERRUPT_GRACE_S)
+        elif self._forced_stop_reason and running.spec.type == "command" and not self._survives_restart(running):
+            self._effects.append(AbortDelivery(key, self._forced_stop_reason))
         else:
             self._effects.append(Kill(key))
 
@@ -628,30 +638,30 @@ class Worker:
         if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count omitted attempts as lost.
             self._effects.append(Send(leader, msg.Inventory(self._runs_seen, keys)))
 
-    def _end_stalled_attempts(self) -> None:
+    def _kill_stalled_attempts(self) -> None:
         """Update the idle times, and kill the attempts whose setup has made no progress for IDLE_S_MAX.
 
         A stalled delivery is left alone, because its command has already done the work.
         """
-        self._has_progress |= count_idle_time(self._running.values())
+        self._has_progress |= update_idle_times(self._running.values())
         for key, running in self._running.items():
-            if running.is_in_setup and running.idle_s >= IDLE_S_MAX and running.stalled_in is None:
-                running.stalled_in = running.progress
+            if running.is_in_setup and running.idle_s >= IDLE_S_MAX and running.stalled_progress is None:
+                running.stalled_progress = running.progress
                 self._effects.append(Kill(key))
 
-    def _send_again(self) -> None:
+    def _resend_overdue_outcomes(self) -> None:
         """Resend outcomes that were already unacknowledged at the last inventory.
 
         The leader may have learned of their tasks since then.
         """
-        before = self._unacknowledged_before
+        previously_unacknowledged = self._unacknowledged_at_last_inventory
         unacknowledged = self._unacknowledged
-        again = [ended for key, ended in unacknowledged.items() if key in before]
-        if again:
-            self._send_finished(again)
-        self._unacknowledged_before = dict.fromkeys(unacknowledged)
+        overdue = [finished for key, finished in unacknowledged.items() if key in previously_unacknowledged]
+        if overdue:
+            self._send_finished(overdue)
+        self._unacknowledged_at_last_inventory = dict.fromkeys(unacknowledged)
 
-    def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_copies: bool = True) -> None:
+    def _send_started(self, keys: Iterable[msg.AttemptKey], *, with_snapshots: bool = True) -> None:
         """Send the leader the start time, progress and, optionally, snapshot status of these attempts."""
         assert self.leader is not None
         started = [(key, self._running[key]) for key in keys]
@@ -660,7 +670,7 @@ class Worker:
                 key,
                 running.started_utc,
                 running.progress,
-                running.copies if with_copies else None,
+                running.snapshots if with_snapshots else None,
                 running.memory_bytes,
             )
             for key, running in started
@@ -671,33 +681,35 @@ class Worker:
     def end_turn(self, now: float) -> list[Effect]:
         """Finish a tick: launch attempts that fit, journal and report changes, and return the pending effects."""
         if self._newly_started:
-            self._effects.append(WriteJournal(term=None, begun=list(self._newly_started), ended=[], acknowledged=[]))
+            self._effects.append(WriteJournal(term=None, launched=list(self._newly_started), ended=[], acknowledged=[]))
         if self._has_progress and self._is_registered and self._timers.get("progress") is None:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
             keys = [key for key, running in self._running.items() if running.progress is not None]
-            self._send_started(keys, with_copies=False)
+            self._send_started(keys, with_snapshots=False)
         if self._deliveries and self._run_queue:
-            self._give_back_beyond_bound(now)
-        self._give_back_failing(now)
-        fitting = self._run_queue.take_fitting(len(self._running) - len(self._deliveries))
-        if fitting:
-            for key, spec, allocation in fitting:
-                self._running[key] = BegunAttempt(spec, allocation, now, self._run_queue.default_timeout_s(spec.type))
-            self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
+            self._requeue_over_delivery_limit(now)
+        self._requeue_failing_groups(now)
+        startable = self._run_queue.take_startable(len(self._running) - len(self._deliveries))
+        if startable:
+            for key, spec, allocation in startable:
+                self._running[key] = LaunchedAttempt(
+                    spec, allocation, now, self._run_queue.default_timeout_s(spec.type)
+                )
+            self._effects.append(Start([LaunchRequest(key, spec) for key, spec, _ in startable]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)
         if self._run_queue.has_device_changes and self.leader is not None and self._is_registered:
             self._effects.append(Send(self.leader, msg.DevicesHeld(self._report_devices())))
-        if self._newly_ended or self._newly_acknowledged:
+        if self._newly_finished or self._newly_acknowledged:
             self._effects.append(
-                WriteJournal(None, [], self._newly_ended, self._newly_acknowledged, newest=self._newest_attempt)
+                WriteJournal(None, [], self._newly_finished, self._newly_acknowledged, newest=self._newest_attempt)
             )
         if self._is_registered:
-            self._report_batch.add(self._newly_started, self._newly_ended)
+            self._report_batch.add(self._newly_started, self._newly_finished)
             self._send_reports(now)
         self._newly_started = {}
-        self._newly_ended = []
+        self._newly_finished = []
         self._newly_acknowledged = []
         effects = self._effects
         self._effects = []
@@ -708,38 +720,38 @@ class Worker:
         self._run_queue.has_device_changes = False
         return self._run_queue.held_devices()[: msg.ATTEMPTS_MAX]
 
-    def _give_back_failing(self, now: float) -> None:
+    def _requeue_failing_groups(self, now: float) -> None:
         """Requeue the waiting attempts of task groups that keep failing here (see failing_groups.py)."""
-        if groups := self._failing_groups.held(self._unacknowledged, self.term):
-            for key in self._run_queue.of_groups(groups):
-                self._give_back(key, now)
+        if groups := self._failing_groups.held_groups(self._unacknowledged, self.term):
+            for key in self._run_queue.attempts_in_groups(groups):
+                self._requeue(key, now)
 
-    def _give_back_beyond_bound(self, now: float) -> None:
+    def _requeue_over_delivery_limit(self, now: float) -> None:
         """Requeue waiting attempts with `fetch` whose owner already has too many deliveries on this worker.
 
         The leader applies the same limit, but may have sent these attempts before it learned of the deliveries.
         """
         deliveries = ((it.spec.owner, it.progress) for it in self._deliveries.values())
-        if owners := owners_at_bound(deliveries, self.offer.slots):
-            for key in self._run_queue.returning_files(owners):
-                self._give_back(key, now, DELIVERIES_WAIT)
+        if owners := owners_at_delivery_limit(deliveries, self.offer.slots):
+            for key in self._run_queue.attempts_with_fetch(owners):
+                self._requeue(key, now, DELIVERY_BACKLOG_ERROR)
 
     def _send_reports(self, now: float) -> None:
         """Send the batch of reports if it is due. Otherwise set a timer for it."""
         # Throttled calls start only as fast as in-flight calls finish, regardless of free slots.
         parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
-        due = self._report_batch.due_at(len(self._run_queue), parallelism)
-        if due is not None and now < due:
-            self._timers.set("reports", due)
-        elif due is not None:
+        due_at = self._report_batch.due_at(len(self._run_queue), parallelism)
+        if due_at is not None and now < due_at:
+            self._timers.set("reports", due_at)
+        elif due_at is not None:
             self._timers.clear("reports")
-            started, ended = self._report_batch.take(now)
-            self._send_finished(ended)  # Outcomes go first, so that the leader never shows more runs than slots.
+            started, finished = self._report_batch.take(now)
+            self._send_finished(finished)  # Outcomes go first, so that the leader never shows more runs than slots.
             self._send_started(started)
 
-    def _send_finished(self, ended: list[msg.AttemptEnded]) -> None:
+    def _send_finished(self, finished: list[msg.AttemptEnded]) -> None:
         assert self.leader is not None
-        self._effects += [Send(self.leader, message) for message in finished_messages(ended)]
+        self._effects += [Send(self.leader, message) for message in finished_messages(finished)]
 
     def _log(self, level: str, event: str, **fields: object) -> None:
         self._effects.append(Log(level, event, fields))
@@ -749,13 +761,13 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.JournalLoaded: Worker.on_journal_loaded,
     ev.PeerUp: Worker.on_peer_up,
     ev.PeerDown: Worker.on_peer_down,
-    ev.Collided: Worker.on_collided,
+    ev.NodeIdCollided: Worker.on_collided,
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
     ev.GpusRenumbered: Worker.on_gpus_renumbered,
     ev.UsageMeasured: Worker.on_usage_measured,
     ev.StopRequested: Worker.on_stop_requested,
-    ev.StopHurried: Worker.on_stop_hurried,
+    ev.StopForced: Worker.on_stop_hurried,
     ev.Ticked: Worker.on_ticked,
 }
 ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] = {

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 from taskd.files.eviction import Rank, StoredItem
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.util.system.uv_program import find_uv
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.shim.cached_directory import recorded_usage
@@ -39,7 +39,7 @@ DIRECTORY_INODES_MAX = 1 << 32
 _UV = "uv"
 _PARTS_SUFFIX = ".parts"
 
-Wanted = Mapping[msg.CacheKey, Mapping[str, int]]  # see `StartProcess.cached`
+RequestedDirectories = Mapping[msg.CacheKey, Mapping[str, int]]  # see `StartProcess.cached`
 
 
 class _CachedDirectory(NamedTuple):
@@ -63,35 +63,35 @@ class WorkerCache:
         self._in_use: dict[str, list[str]] = {}  # the paths of the directories that each process uses
         self._views: dict[str, str] = {}  # the path of the view, by process
 
-    def acquire(self, process: str, wanted: Wanted, shim: ShimKey) -> dict[msg.CacheKey, str]:
+    def acquire(self, process: str, requested: RequestedDirectories, shim: ShimKey) -> dict[msg.CacheKey, str]:
         """Reserve the requested directories for a process until `release`, and return their paths.
 
         Missing directories are created empty. If any still needs to be filled, the cache is trimmed to free space.
         """
-        paths = {key: self._path_of(key, shim) for key in wanted}
+        paths = {key: self._path_of(key, shim) for key in requested}
         if not paths:
             return {}
         self._in_use[process] = list(paths.values())
-        if new := [path for path in paths.values() if not os.path.isdir(path)]:
+        if missing := [path for path in paths.values() if not os.path.isdir(path)]:
             os.makedirs(self._directory, 0o711, exist_ok=True)
             os.chmod(self._directory, 0o711)  # noqa: S103 # task users must be able to traverse it
-            for path in new:
+            for path in missing:
                 _make_directory(path, shim)
-        for key, sizes in wanted.items():
-            if sizes and not _read_parts(paths[key]):
-                self._write_parts(paths[key], {_digest(part, shim): size for part, size in sizes.items()})
+        for key, sizes in requested.items():
+            if sizes and not _read_part_sizes(paths[key]):
+                self._write_part_sizes(paths[key], {_owner_digest(part, shim): size for part, size in sizes.items()})
         if any(recorded_usage(path) is None for path in paths.values()):
-            self.trim(shim.common.settings.data_bytes_max)
+            self.trim(shim.process_environment.settings.data_bytes_max)
         return paths
 
-    def make_view(self, process: str, directory: str, shim: ShimKey) -> str:
+    def make_view(self, process: str, scratch_name: str, shim: ShimKey) -> str:
         """Create an empty view for a `resume` task and return its path. Call `acquire` first.
 
         Programs store resolved paths in their checkpoints, so this path depends only on the name of the task's scratch
         directory and leads to the current data in every attempt. `release` removes the view, or `trim` does after a
         crash.
         """
-        path = f"{self._directory}/data-{directory}"
+        path = f"{self._directory}/data-{scratch_name}"
         self._remove_view(path)
         _make_directory(path, shim)
         self._in_use[process].append(path)
@@ -102,39 +102,43 @@ class WorkerCache:
         with contextlib.suppress(OSError):
             self._workdirs.discard(path, os.lstat(path).st_uid)
 
-    def _write_parts(self, path: str, sizes: dict[str, int]) -> None:
+    def _write_part_sizes(self, path: str, sizes: dict[str, int]) -> None:
         """Record the sizes of a directory's parts, by digest.
 
         A size is 0 if the worker has only the part's unpacked files and not its archive. In that case, use the size
         that another directory recorded for the part.
         """
-        directories = [] if all(sizes.values()) else self._directories()
-        known = {digest: size for directory in directories for digest, size in directory.sizes.items() if size}
+        directories = [] if all(sizes.values()) else self._scan_directories()
+        known_sizes = {digest: size for directory in directories for digest, size in directory.sizes.items() if size}
         with open(path + _PARTS_SUFFIX, "wb") as file:
-            file.write(msgspec.json.encode({digest: size or known.get(digest, 0) for digest, size in sizes.items()}))
+            file.write(
+                msgspec.json.encode({digest: size or known_sizes.get(digest, 0) for digest, size in sizes.items()})
+            )
 
-    def unpacked(self, parts: msg.DataParts) -> list[str]:
+    def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """Return the names of the `parts` that are already unpacked in a complete directory of the same owner."""
-        complete = [directory for directory in self._directories() if directory.is_data and directory.is_complete]
+        complete = [directory for directory in self._scan_directories() if directory.is_data and directory.is_complete]
         digests = {digest for directory in complete for digest in directory.sizes}
         users = {(directory.uid, parts.owner, parts.origin) for directory in complete}
 
         def is_unpacked(name: str) -> bool:
-            return any(_hash(name, *user) in digests for user in users)
+            return any(_scoped_hash(name, *user) in digests for user in users)
 
         return list(filter(is_unpacked, parts.names))
 
-    def find_parts(self, wanted: Wanted, shim: ShimKey) -> dict[str, str]:
+    def find_parts(self, requested: RequestedDirectories, shim: ShimKey) -> dict[str, str]:
         """Map each part that still needs unpacking to the owner's newest directory that already contains it.
 
         The shim hard-links the files from there instead of unpacking them. That directory is not reserved, so that an
         old version of the data never prevents a new one from fitting.
         """
-        new = (sizes for key, sizes in wanted.items() if sizes and recorded_usage(self._path_of(key, shim)) is None)
-        parts = {_digest(part, shim): part for sizes in new for part in sizes}
+        incomplete = (
+            sizes for key, sizes in requested.items() if sizes and recorded_usage(self._path_of(key, shim)) is None
+        )
+        parts = {_owner_digest(part, shim): part for sizes in incomplete for part in sizes}
         if not parts:
             return {}
-        complete = [directory for directory in self._directories() if directory.is_complete]
+        complete = [directory for directory in self._scan_directories() if directory.is_complete]
         paths = {}
         for directory in sorted(complete):  # The newest comes last, and wins.
             for digest in directory.sizes:
@@ -151,9 +155,9 @@ class WorkerCache:
             self._remove_view(self._views.pop(process))
 
     def _path_of(self, key: msg.CacheKey, shim: ShimKey) -> str:
-        return f"{self._directory}/{key.kind}-{_digest(key, shim)}"
+        return f"{self._directory}/{key.kind}-{_owner_digest(key, shim)}"
 
-    def uv(self) -> str:
+    def ensure_uv(self) -> str:
         """Copy uv into the cache if needed and return its path. Task users may be unable to read taskd's install."""
         path = f"{self._directory}/{_UV}"
         if not self._has_copied_uv or not os.path.exists(path):
@@ -172,7 +176,7 @@ class WorkerCache:
         if not os.path.isdir(self._directory):
             return
         in_use = self._names_in_use()
-        directories = sorted(self._directories())
+        directories = sorted(self._scan_directories())
         unused = [directory for directory in directories if directory.name not in in_use]
         beyond_count_limit = {directory.path for directory in unused[:-UNUSED_MAX]}
 
@@ -194,39 +198,39 @@ class WorkerCache:
                 if directory.is_data:
                     excess_bytes -= sum(size for part, size in directory.sizes.items() if not reference_counts[part])
 
-    def items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
+    def list_items(self, needs: Sequence[msg.TaskNeeds] = ()) -> list[StoredItem]:
         """List the directories with their sizes, so that the worker can choose which to evict.
 
         Directories that assigned attempts will use (`needs`) count as in use. A shared part is charged to the directory
         that would be evicted last, because only that eviction frees its bytes.
         """
-        directories = list(self._directories())
+        directories = list(self._scan_directories())
         in_use = self._names_in_use()
         for uid in {directory.uid for directory in directories}:
             in_use.update(
-                f"{key.kind}-{_hash(key, uid, need.owner, need.origin)}" for need in needs for key in need.cached
+                f"{key.kind}-{_scoped_hash(key, uid, need.owner, need.origin)}" for need in needs for key in need.cached
             )
         counted: set[str] = set()
-        found = []
+        stored_items = []
         for directory in sorted(
             directories, key=lambda directory: (directory.name in in_use, directory.used_utc), reverse=True
         ):
             size_bytes = sum(size for part, size in directory.sizes.items() if part not in counted)
             counted.update(directory.sizes)
             usage = DiskUsage(min(size_bytes, DIRECTORY_BYTES_MAX), directory.inodes)
-            found.append(
+            stored_items.append(
                 StoredItem(
                     "cache entry", directory.name, Rank.CACHE, usage, directory.used_utc, directory.name in in_use
                 )
             )
-        return found
+        return stored_items
 
-    def evict(self, items: Iterable[StoredItem]) -> None:
+    def evict(self, list_items: Iterable[StoredItem]) -> None:
         """Remove these directories, except any that a process has started using in the meantime."""
-        names = {item.name for item in items} - self._names_in_use()
+        names = {item.name for item in list_items} - self._names_in_use()
         if not names:
             return
-        for directory in list(self._directories()):
+        for directory in list(self._scan_directories()):
             if directory.name in names:
                 self._remove(directory)
 
@@ -238,9 +242,9 @@ class WorkerCache:
             os.unlink(directory.path + _PARTS_SUFFIX)
         self._workdirs.discard(directory.path, directory.uid)
 
-    def _directories(self) -> Iterator[_CachedDirectory]:
-        with os.scandir(self._directory) as found:
-            for dir_entry in found:
+    def _scan_directories(self) -> Iterator[_CachedDirectory]:
+        with os.scandir(self._directory) as entries:
+            for dir_entry in entries:
                 if dir_entry.is_dir(follow_symlinks=False) and dir_entry.path not in self._workdirs.being_removed:
                     yield _read_directory(dir_entry)
 
@@ -250,23 +254,23 @@ def _make_directory(path: str, shim: ShimKey) -> None:
     os.chown(path, shim.user.uid, shim.user.gid)
 
 
-def _digest(what: object, shim: ShimKey) -> str:
+def _owner_digest(value: object, shim: ShimKey) -> str:
     """Hash a cache key or part name together with the shim's user and owner.
 
     This ensures that owners never share a directory or a part, even if their tasks run as the same user.
     """
-    return _hash(what, shim.user.uid, shim.owner, shim.origin)
+    return _scoped_hash(value, shim.user.uid, shim.owner, shim.origin)
 
 
-def _hash(what: object, uid: int, owner: str, origin: str) -> str:
-    return hashlib.sha256(msgspec.msgpack.encode((what, uid, owner, origin))).hexdigest()[:32]
+def _scoped_hash(value: object, uid: int, owner: str, origin: str) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode((value, uid, owner, origin))).hexdigest()[:32]
 
 
 def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     status = dir_entry.stat(follow_symlinks=False)
     recorded = recorded_usage(dir_entry.path)
     is_data = dir_entry.name.startswith("data-")
-    sizes = _read_parts(dir_entry.path) if is_data else {}
+    sizes = _read_part_sizes(dir_entry.path) if is_data else {}
     if not sizes:  # The whole directory counts as one part.
         # Tasks can write the marker, so its size must not count toward the data limit, which all owners share.
         sizes = {dir_entry.name: recorded.size_bytes if recorded and not is_data else 0}
@@ -283,7 +287,7 @@ def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
     )
 
 
-def _read_parts(path: str) -> dict[str, int]:
+def _read_part_sizes(path: str) -> dict[str, int]:
     """Return the sizes of a directory's parts by digest, or {} if the parts file is missing or corrupt."""
     with contextlib.suppress(FileNotFoundError, ValueError), open(path + _PARTS_SUFFIX, "rb") as file:
         return msgspec.json.decode(file.read(), type=dict[str, int])

@@ -30,12 +30,12 @@ _CPU_PERIOD_US = 100_000  # The kernel's default.
 _CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
 _CPU_WEIGHT_MAX = 10_000
 _DAEMON_LEAF = "daemon"
-_PREFIX = "attempt-"
+_ATTEMPT_PREFIX = "attempt-"
 _SHIM_PREFIX = "shim-"
-_OUTSIDE_SHIMS = "shims"
+_SHARED_SHIM_GROUP = "shims"
 
 
-class Group:
+class Cgroup:
     """A cgroup for one attempt or for shims."""
 
     def __init__(self, path: Path) -> None:
@@ -66,7 +66,7 @@ class Group:
         """Kill every process in the group."""
         # The write fails if the group is gone, or if the kernel is older than 5.14. Then signals must suffice.
         with contextlib.suppress(OSError):
-            _write(self.path / "cgroup.kill", "1")
+            _write_control_file(self.path / "cgroup.kill", "1")
 
     def cpu_s(self) -> float:
         """Return the CPU time of all processes in the cgroup, including any that were never waited for."""
@@ -78,78 +78,80 @@ class Group:
             os.rmdir(self.path)
 
 
-class Cgroups:
+class CgroupTree:
     """The delegated cgroup subtree, in which cgroups for attempts are created."""
 
     def __init__(self, path: Path, controllers: frozenset[str]) -> None:
         self.path = path
         self.controllers = controllers
 
-    def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
+    def create_for_attempt(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Cgroup:
         """Create the group of an attempt, with the limits that the available controllers can enforce.
 
         `name` must be unique. With `cpus_are_shared`, the group may also use idle CPUs. Raises OSError.
         """
         if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
             raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a cgroup")
-        group = Group(self.path / f"{_PREFIX}{name}")
+        group = Cgroup(self.path / f"{_ATTEMPT_PREFIX}{name}")
         _create_readable_group(group.path)
         try:
             if "memory" in self.controllers:
-                _write(group.path / "memory.oom.group", "1")
+                _write_control_file(group.path / "memory.oom.group", "1")
             if limits.memory_bytes is not None and "memory" in self.controllers:
-                _write(group.path / "memory.max", str(limits.memory_bytes))
+                _write_control_file(group.path / "memory.max", str(limits.memory_bytes))
                 with contextlib.suppress(FileNotFoundError):  # The file is missing if the kernel has no swap.
-                    _write(group.path / "memory.swap.max", "0")
+                    _write_control_file(group.path / "memory.swap.max", "0")
             if limits.cpus is not None and "cpu" in self.controllers:
-                _write(group.path / "cpu.weight", str(min(_CPU_WEIGHT_MAX, max(1, round(limits.cpus * 100)))))
+                _write_control_file(
+                    group.path / "cpu.weight", str(min(_CPU_WEIGHT_MAX, max(1, round(limits.cpus * 100))))
+                )
                 if not cpus_are_shared:
                     quota_us = max(_CPU_QUOTA_US_MIN, round(limits.cpus * _CPU_PERIOD_US))
-                    _write(group.path / "cpu.max", f"{quota_us} {_CPU_PERIOD_US}")
+                    _write_control_file(group.path / "cpu.max", f"{quota_us} {_CPU_PERIOD_US}")
             if limits.processes is not None and "pids" in self.controllers:
-                _write(group.path / "pids.max", str(limits.processes))
+                _write_control_file(group.path / "pids.max", str(limits.processes))
         except OSError:
             group.remove()
             raise
         return group
 
-    def of_shim(self, pid: int) -> Group:
-        return Group(self.path / f"{_SHIM_PREFIX}{pid}")
+    def group_for_shim(self, pid: int) -> Cgroup:
+        return Cgroup(self.path / f"{_SHIM_PREFIX}{pid}")
 
     def enter_as_shim(self) -> None:
         """Move this process into a dedicated shim cgroup. Raises OSError."""
-        group = self.of_shim(os.getpid())
+        group = self.group_for_shim(os.getpid())
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
-        _write(group.path / "cgroup.procs", "0")
+        _write_control_file(group.path / "cgroup.procs", "0")
 
-    def outside_shims(self) -> Group:
+    def shared_shim_group(self) -> Cgroup:
         """Return the cgroup for shims that left their dedicated one, creating it if needed. Raises OSError."""
-        group = Group(self.path / _OUTSIDE_SHIMS)
+        group = Cgroup(self.path / _SHARED_SHIM_GROUP)
         with contextlib.suppress(FileExistsError):
             _create_readable_group(group.path)
         if "cpu" in self.controllers:  # These shims relay the output of many tasks, so one task's share is too small.
-            _write(group.path / "cpu.weight", str(_CPU_WEIGHT_MAX))
+            _write_control_file(group.path / "cpu.weight", str(_CPU_WEIGHT_MAX))
         return group
 
     def remove_unused(self) -> None:
         """Remove the cgroups of shims that have exited."""
         for path in self.path.glob(f"{_SHIM_PREFIX}*"):
             if not os.path.exists(f"/proc/{path.name.removeprefix(_SHIM_PREFIX)}"):
-                Group(path).remove()
+                Cgroup(path).remove()
 
     def clear(self) -> None:
         """Kill and remove the attempt cgroups left by a previous supervisor."""
-        for path in self.path.glob(f"{_PREFIX}*"):
-            group = Group(path)
+        for path in self.path.glob(f"{_ATTEMPT_PREFIX}*"):
+            group = Cgroup(path)
             group.kill()
             group.remove()
 
 
-def delegated(
+def set_up_delegated_tree(
     root: Path = Path("/sys/fs/cgroup"),
     membership: Path = Path("/proc/self/cgroup"),
-) -> Cgroups | str:
+) -> CgroupTree | str:
     """Set up and return the cgroup subtree that this process may manage, or return the reason there is none.
 
     The process moves into a leaf so that controllers can be enabled for sibling cgroups. A cgroup is usable if it is
@@ -161,10 +163,10 @@ def delegated(
         lines = membership.read_text().splitlines()
     except OSError as error:
         return f"no cgroups: {error.strerror}"
-    own = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), None)
-    if own is None or not (root / "cgroup.controllers").exists():
+    current = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), None)
+    if current is None or not (root / "cgroup.controllers").exists():
         return "no cgroup v2 at " + str(root)
-    path = root / own.strip("/")
+    path = root / current.strip("/")
     if path.name == _DAEMON_LEAF:  # A previous daemon moved to the leaf, and we were started in its place.
         path = path.parent
     if not (path / "cgroup.type").exists():
@@ -181,21 +183,23 @@ def delegated(
         tasks = _create_subgroups(path, available, pid)
     except OSError as error:
         return f"the cgroup {path} cannot be managed: {error.strerror}"
-    return Cgroups(tasks, available)
+    return CgroupTree(tasks, available)
 
 
 def _create_subgroups(path: Path, available: frozenset[str], pid: int) -> Path:
     """Move the daemon to its leaf, and return the group for tasks with the `available` controllers. Raises OSError."""
     leaf = path / _DAEMON_LEAF
     leaf.mkdir(exist_ok=True)
-    _write(leaf / "cgroup.procs", str(pid))
+    _write_control_file(leaf / "cgroup.procs", str(pid))
     tasks = path / "tasks"
     with contextlib.suppress(FileExistsError):
         _create_readable_group(tasks)
     for parent in (path, tasks):
-        _write(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
+        _write_control_file(parent / "cgroup.subtree_control", " ".join(f"+{name}" for name in sorted(available)))
     if "memory" in available:
-        _write(tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))))
+        _write_control_file(
+            tasks / "memory.max", str(bytes_for_tasks(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")))
+        )
     return tasks
 
 
@@ -212,7 +216,7 @@ def _is_marked_delegated(path: Path) -> bool:
         return False
 
 
-def _write(path: Path, text: str) -> None:
+def _write_control_file(path: Path, text: str) -> None:
     """Write to an existing cgroup file, never creating one."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:

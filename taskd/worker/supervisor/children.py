@@ -43,7 +43,7 @@ class ChildProcesses:
         """PIDs of children that have not exited at least KILL_S_MAX after being killed."""
         return sorted(self._unkillable)
 
-    def fork(self, work: Callable[[], None], on_exit: OnExit, keep: Sequence[int] = ()) -> int:
+    def fork(self, target: Callable[[], None], on_exit: OnExit, keep_fds: Sequence[int] = ()) -> int:
         """Run `target` in a child process and return its PID. Raises OSError.
 
         The child inherits only the standard streams and `keep_fds`. If it is ever stopped, it is killed.
@@ -53,41 +53,41 @@ class ChildProcesses:
         try:
             pid = os.fork()
             if pid == 0:
-                _run_child(work, keep)
+                _run_child(target, keep_fds)
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
         self._forked[pid] = on_exit
         return pid
 
     def run_helper(
-        self, work: Callable[[], None], time_max_s: float, on_end: Callable[[], None], keep: Sequence[int] = ()
+        self, target: Callable[[], None], time_max_s: float, on_done: Callable[[], None], keep_fds: Sequence[int] = ()
     ) -> None:
         """Run `target` in a child process that is killed after `time_max_s`. Raises OSError."""
 
         def on_exit(_status: int) -> None:
             timer.cancel()
-            on_end()
+            on_done()
 
-        pid = self.fork(work, on_exit, keep)
+        pid = self.fork(target, on_exit, keep_fds)
         timer = self._loop.call_later(time_max_s, lambda: os.kill(pid, signal.SIGKILL))
 
-    def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
+    def query_helper(self, target: Callable[[], bytes], time_max_s: float, on_result: Callable[[bytes], None]) -> None:
         """Run `target` in a child process and pass the bytes it returns to `on_result`. Raises OSError.
 
         The result must fit in a pipe buffer. It is empty if the helper fails or exceeds `time_max_s`.
         """
         read_end, write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
-        def answer() -> None:
-            os.write(write_end, work())
+        def write_result() -> None:
+            os.write(write_end, target())
 
-        def on_end() -> None:
+        def on_done() -> None:
             with open(read_end, "rb") as pipe:
-                found = pipe.read()
-            on_answer(found or b"")
+                result = pipe.read()
+            on_result(result or b"")
 
         try:
-            self.run_helper(answer, time_max_s, on_end, (write_end,))
+            self.run_helper(write_result, time_max_s, on_done, (write_end,))
         except OSError:
             os.close(read_end)
             raise
@@ -106,8 +106,8 @@ class ChildProcesses:
             # A child's PID cannot be reused until we reap it.
             orphans = set(process_tree.children()) - self._forked.keys() - self._unkillable
             # A killed shim cannot exit while its child holds a lock that it needs, so kill the descendants too.
-            below = [descendant for orphan in orphans for descendant in process_tree.descendants(orphan)]
-            process_tree.signal_groups([*orphans, *below], signal.SIGKILL)
+            descendants = [descendant for orphan in orphans for descendant in process_tree.descendants(orphan)]
+            process_tree.signal_groups([*orphans, *descendants], signal.SIGKILL)
             if orphans and time.monotonic() < deadline:
                 self._loop.call_later(KILL_POLL_S, kill_orphans)
             else:
@@ -135,7 +135,7 @@ class ChildProcesses:
                 on_exit(code)
 
 
-def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
+def _run_child(target: Callable[[], None], keep_fds: Sequence[int]) -> NoReturn:
     """In a forked child: reset signal handlers, close all but the standard streams and `keep_fds`, run
     `target`, exit.
     """
@@ -144,16 +144,16 @@ def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
         # reused. It would also touch every object and defeat copy-on-write sharing.
         gc.freeze()
         signal.set_wakeup_fd(-1)
-        for number in _HANDLED_SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
+        for signal_number in _HANDLED_SIGNALS:
+            signal.signal(signal_number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
         first = 3
-        for descriptor in sorted(keep):
+        for descriptor in sorted(keep_fds):
             os.closerange(first, descriptor)
             first = descriptor + 1
         # Without the close_range system call, Python closes each descriptor in the range, so keep it short.
         os.closerange(first, max(map(int, os.listdir("/proc/self/fd"))) + 1)
-        work()
+        target()
         os._exit(0)
     except BaseException:
         traceback.print_exc()

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.util.formats.sizes import format_size
-from taskd.worker.supervisor.disk_room import measure_disk
+from taskd.worker.supervisor.disk_space import measure_disk
 
 # A disk with less free space than this is nearly full. A task with a smaller directory is never stopped.
 NEARLY_FULL_BYTES = 16 << 20
-PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
-PAUSE_S = 5.0  # Time for a stopped task to exit before another one is stopped.
+DISK_SIZE_DIVISOR = 64  # On a small disk, the threshold is the disk's size divided by this number.
+COOLDOWN_S = 5.0  # Time for a stopped task to exit before another one is stopped.
 FILES_MAX = 10_000  # Limit on the files examined across all directories, which takes about 30 ms.
 DEPTH_MAX = 50
 
@@ -39,11 +39,13 @@ class DiskGuard:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._check_at = 0.0
+        self._next_check_at = 0.0
         self._baseline = _Baseline(0, {}, FILES_MAX)
-        self.find({}, "")  # The first task may fill the disk before the next call.
+        self.find_runaway({}, "")  # The first task may fill the disk before the next call.
 
-    def find(self, directories: Mapping[str, Sequence[str]], scheduler_directory: str) -> list[tuple[str, ErrorInfo]]:
+    def find_runaway(
+        self, directories: Mapping[str, Sequence[str]], scheduler_directory: str
+    ) -> list[tuple[str, ErrorInfo]]:
         """Return [(name, error)] for the attempt that has nearly filled the disk, or [] if there is none.
 
         While the disk has free space, this only updates the baseline for measuring each directory's growth.
@@ -52,14 +54,14 @@ class DiskGuard:
         empty unless `scheduler_directory` exists on the same file system.
         """
         now = time.monotonic()
-        if now < self._check_at:
+        if now < self._next_check_at:
             return []
         try:
             disk = measure_disk(self._directory)
         except OSError:
             return []
         free_bytes = disk.free.size_bytes
-        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.total.size_bytes // PART_OF_DISK)
+        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.total.size_bytes // DISK_SIZE_DIVISOR)
         files_max = files_per_attempt(len(directories))
         baseline = self._baseline
         if free_bytes >= nearly_full_bytes:
@@ -69,17 +71,17 @@ class DiskGuard:
             return []
         if not directories or not _is_on_device(scheduler_directory, disk.device):
             return []
-        self._check_at = now + PAUSE_S
+        self._next_check_at = now + COOLDOWN_S
         # Files that the baseline skipped would look like growth.
         sizes = measure_directories(directories, min(files_max, baseline.files_max))
         grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
         if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
-        why = (
+        reason = (
             "it was stopped to protect the scheduler on the same disk: "
             f"{format_size(free_bytes)} free, and its directories had grown to {format_size(sizes[name])}"
         )
-        return [(name, error_info("DiskFull", why))]
+        return [(name, error_info("DiskFull", reason))]
 
     def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
         sizes = measure_directories(directories, files_max)
@@ -99,9 +101,9 @@ def _is_on_device(path: str, device: int) -> bool:
         return False
 
 
-def files_per_attempt(attempts: int) -> int:
+def files_per_attempt(attempt_count: int) -> int:
     """Return how many files per directory can be examined without blocking the supervisor."""
-    return FILES_MAX // max(attempts, 1) + 1
+    return FILES_MAX // max(attempt_count, 1) + 1
 
 
 def measure_directories(directories: Mapping[str, Sequence[str]], files_max: int) -> dict[str, int]:
@@ -113,20 +115,20 @@ def measure_directories(directories: Mapping[str, Sequence[str]], files_max: int
     return sizes
 
 
-def file_sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
+def file_sizes(name: str, parent_fd: int | None = None, depth: int = 0) -> Iterator[int]:
     """Yield the disk usage in bytes of each file under a directory.
 
     The task may modify the tree concurrently, so symlinks are never followed and only directories are opened.
     """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with contextlib.suppress(OSError):
-        directory = os.open(name, flags, dir_fd=parent)
+        directory_fd = os.open(name, flags, dir_fd=parent_fd)
         try:
-            with os.scandir(directory) as dir_entries:
+            with os.scandir(directory_fd) as dir_entries:
                 for dir_entry in dir_entries:
                     with contextlib.suppress(FileNotFoundError):
                         yield dir_entry.stat(follow_symlinks=False).st_blocks * 512
                     if depth < DEPTH_MAX and dir_entry.is_dir(follow_symlinks=False):
-                        yield from file_sizes(dir_entry.name, directory, depth + 1)
+                        yield from file_sizes(dir_entry.name, directory_fd, depth + 1)
         finally:
-            os.close(directory)
+            os.close(directory_fd)

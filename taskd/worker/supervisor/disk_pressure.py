@@ -15,14 +15,14 @@ from typing import NamedTuple
 from taskd.files.eviction import DiskState
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.sizes import format_size
-from taskd.worker.supervisor.disk_room import measure_disk
+from taskd.worker.supervisor.disk_space import measure_disk
 
 DISK_PRESSURE = "disk_pressure"  # problem kind
-NAMED_MAX = 3
-NOTABLE_BYTES = 1 << 20  # A smaller directory is not worth deleting.
+LISTED_DIRECTORIES_MAX = 3
+LISTED_BYTES_MIN = 1 << 20  # A smaller directory is not worth deleting.
 
 RESERVE_BYTES = 4 << 20
-PART_OF_DISK = 64  # On a small disk, the reserve is the disk's size divided by this number.
+DISK_SIZE_DIVISOR = 64  # On a small disk, the reserve is the disk's size divided by this number.
 RELEASE_BYTES = 256 << 10  # Enough for the directories of a shim, and for a few screens of output.
 
 
@@ -37,12 +37,14 @@ def pressure_problem(path: str, disk: DiskState, directories: Iterable[Directory
     free = format_size(disk.free.size_bytes)
     text = f"the disk of {path} is nearly full: {free} free, {format_size(disk.recovery_bytes)} needed for new tasks"
     advice = f"free some space: df -h {shlex.quote(path)}"
-    largest = sorted((it for it in directories if it.size_bytes >= NOTABLE_BYTES), reverse=True)[:NAMED_MAX]
+    largest = sorted((it for it in directories if it.size_bytes >= LISTED_BYTES_MIN), reverse=True)[
+        :LISTED_DIRECTORIES_MAX
+    ]
     if largest:
         text += f". Largest task directories: {', '.join(map(_describe, largest))}"
     if finished := next((it.task for it in largest if not it.is_running), ""):
         advice = f"fetch what you need from a finished task, then delete its files: taskd clean {finished}; or {advice}"
-    return Problem(DISK_PRESSURE, text, advice, path).bounded()
+    return Problem(DISK_PRESSURE, text, advice, path).truncated()
 
 
 def _describe(directory: DirectorySize) -> str:
@@ -58,22 +60,22 @@ class DiskReserve:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        is_own_disk = os.path.ismount(os.path.realpath(directory))
-        self._path = f"{directory}/.reserve" if is_own_disk else f"{directory}.reserve"
+        is_mount_point = os.path.ismount(os.path.realpath(directory))
+        self._path = f"{directory}/.reserve" if is_mount_point else f"{directory}.reserve"
 
     def fill(self) -> None:
         """Grow the file to its full size, if the disk has space to spare."""
         with contextlib.suppress(OSError):
             disk = measure_disk(self._directory)
-            size_bytes = min(RESERVE_BYTES, disk.total.size_bytes // PART_OF_DISK)
+            size_bytes = min(RESERVE_BYTES, disk.total.size_bytes // DISK_SIZE_DIVISOR)
             if disk.free.size_bytes < disk.recovery_bytes + size_bytes:
                 return
-            file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
             try:
-                if os.fstat(file).st_size < size_bytes:
-                    os.posix_fallocate(file, 0, size_bytes)
+                if os.fstat(descriptor).st_size < size_bytes:
+                    os.posix_fallocate(descriptor, 0, size_bytes)
             finally:
-                os.close(file)
+                os.close(descriptor)
 
     def release_if_full(self) -> None:
         """Free RELEASE_BYTES, unless that much is free already."""

@@ -25,7 +25,7 @@ class _Holder(Struct, frozen=True, array_like=True):
     fence: str = ""
 
 
-class Holders:
+class DirectoryHolders:
     """One holder record per `resume` directory, stored under its name in `path`. The constructor raises OSError.
 
     Each record is stored as the target of a symlink. File systems journal a symlink atomically, so it survives a power
@@ -60,9 +60,9 @@ class Holders:
             until_utc = os.lstat(f"{self._path}/{name}").st_mtime
         return LastUse(until_utc, holder.boot_id != self._boot_id, holder.fence)
 
-    def hold(self, name: str, attempt: str, fence: str) -> None:
+    def set_holder(self, name: str, attempt: str, fence: str) -> None:
         """Make `attempt` the holder of the directory `name` once its command has started there."""
-        self.forget(name)
+        self.remove(name)
         holder = _Holder(attempt, self._boot_id, fence)
         self._add(name, holder)
         with contextlib.suppress(OSError):  # On failure, the task uses its snapshot after a supervisor restart.
@@ -74,7 +74,7 @@ class Holders:
         with contextlib.suppress(OSError):
             os.utime(f"{self._path}/{name}", follow_symlinks=False)
 
-    def forget(self, name: str) -> None:
+    def remove(self, name: str) -> None:
         if (holder := self._holders.pop(name, None)) is not None:
             self._names.pop(holder.attempt, None)
             with contextlib.suppress(OSError):

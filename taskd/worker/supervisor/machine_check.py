@@ -29,7 +29,7 @@ from taskd.worker.supervisor.workdirs import Workdirs
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
-PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
+DISK_SIZE_DIVISOR = 64  # On a small disk, the required free space is the disk's size divided by this number.
 FREE_INODES_MIN = 16  # An attempt needs four directories and up to seven taskd files.
 FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems store smaller files inline, without allocating a block.
@@ -45,19 +45,19 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 def error_type(error: Exception) -> str:
     """Return the error type to report for an exception that prevented an attempt's start or delivery."""
-    numbers = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
-    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in numbers):
+    machine_errnos = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
+    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in machine_errnos):
         return MACHINE_ERROR
     return type(error).__name__
 
 
-def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
+def check_space(path_or_fd: str | int, name: str, margin: int = 1) -> Problem | None:
     """Return a problem if the disk containing `path_or_fd` is full. `name` is the path to display. Raises OSError."""
-    disk = os.statvfs(place)
+    disk = os.statvfs(path_or_fd)
     may_use_reserve = os.geteuid() == 0
     free_blocks = disk.f_bfree if may_use_reserve else disk.f_bavail
     free_bytes = free_blocks * disk.f_frsize
-    needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+    needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // DISK_SIZE_DIVISOR)
     path = shlex.quote(name)
     if free_bytes < needed_bytes:
         free = format_size(free_bytes) if free_bytes else "0 bytes"
@@ -101,48 +101,53 @@ def disk_problem(name: str, error: OSError) -> Problem | None:
     return Problem("disk", f"{name} cannot be written: {error.strerror}", advice, name)
 
 
-def check_descriptors(who: str, margin: int) -> Problem | None:
+def check_descriptors(process_name: str, margin: int) -> Problem | None:
     """Return a problem if this process is almost out of file descriptors. `process_name` is for display."""
     free_count, error = probe_descriptors(margin)
     if error is None:
         return None
     if error.errno == errno.ENFILE:
         advice = f"raise the system limit: sudo sysctl fs.file-max={1 << 24}"
-        return Problem("file_descriptors", "the machine has too many open files", advice, who)
+        return Problem("file_descriptors", "the machine has too many open files", advice, process_name)
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    text = f"{who} has too few file descriptors: {free_count} of {limit} are free"
+    text = f"{process_name} has too few file descriptors: {free_count} of {limit} are free"
     advice = f"raise its limit: sudo prlimit --pid {os.getpid()} --nofile={max(65_536, 2 * limit)}"
-    return Problem("file_descriptors", text, advice, who)
+    return Problem("file_descriptors", text, advice, process_name)
 
 
-def check_processes(who: str, pid: int, margin: int) -> Problem | None:
+def check_processes(process_name: str, pid: int, margin: int) -> Problem | None:
     """Return a problem if this process has almost reached its process limit.
 
     The check starts threads, which are cheaper and count against the same limits. `process_name` and `pid` identify the
     process to mention in the problem.
     """
-    may_end = threading.Event()
+    release_threads = threading.Event()
     started: list[threading.Thread] = []
     try:
         for _ in range(margin * FREE_PROCESSES_MIN):
-            thread = threading.Thread(target=may_end.wait, daemon=True)
+            thread = threading.Thread(target=release_threads.wait, daemon=True)
             thread.start()
             started.append(thread)
     except RuntimeError:
-        return _process_problem(who, pid)
+        return _process_problem(process_name, pid)
     finally:
-        may_end.set()
+        release_threads.set()
         for thread in started:
             thread.join()
     return None
 
 
-def _process_problem(who: str, pid: int) -> Problem:
+def _process_problem(process_name: str, pid: int) -> Problem:
     advice = (
         "kill processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
         f"or raise the limit that was reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
     )
-    return Problem("processes", f"{who} cannot start processes: a process or memory limit was reached", advice, who)
+    return Problem(
+        "processes",
+        f"{process_name} cannot start processes: a process or memory limit was reached",
+        advice,
+        process_name,
+    )
 
 
 def unkillable_problems(pids: Sequence[int]) -> list[Problem]:
@@ -170,33 +175,33 @@ class SupervisorCheck:
             on_done([problem])
             return
         try:
-            directory = self._workdirs.make(self._user.uid, self._user.gid)
+            directory = self._workdirs.create(self._user.uid, self._user.gid)
         except OSError as error:
             problem = disk_problem(self._path, error)
             on_done([problem] if problem else [])
             return
 
-        def on_found(problems: list[Problem]) -> None:
+        def on_problems(problems: list[Problem]) -> None:
             self._workdirs.remove(directory, self._user.uid)
             on_done(problems + unkillable_problems(self._children.unkillable))
 
         try:
-            self._start_helper(directory, margin, processes_max, on_found)
+            self._start_helper(directory, margin, processes_max, on_problems)
         except OSError:
-            on_found([_process_problem(_SUPERVISOR, os.getpid())])
+            on_problems([_process_problem(_SUPERVISOR, os.getpid())])
 
     def _start_helper(
-        self, directory: str, margin: int, processes_max: int, on_found: Callable[[list[Problem]], None]
+        self, directory: str, margin: int, processes_max: int, on_problems: Callable[[list[Problem]], None]
     ) -> None:
         """Check the disk and the process limit in a child process that runs as the task user. Raises OSError."""
 
-        def work() -> bytes:
+        def run_checks() -> bytes:
             self._user.become(processes_max)
             linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper has a copy of the supervisor's memory.
-            found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
-            return msgspec.msgpack.encode([problem for problem in found if problem])
+            problems = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
+            return msgspec.msgpack.encode([problem for problem in problems if problem])
 
-        def on_answer(answer: bytes) -> None:
-            on_found(_decode_problems(answer) if answer else [])  # A task of the same user can kill the helper.
+        def on_result(result: bytes) -> None:
+            on_problems(_decode_problems(result) if result else [])  # A task of the same user can kill the helper.
 
-        self._children.ask_helper(work, HELPER_S_MAX, on_answer)
+        self._children.query_helper(run_checks, HELPER_S_MAX, on_result)

@@ -29,17 +29,17 @@ from taskd.util.system import linux, subprograms, user_pool
 from taskd.util.system.subprograms import INSTALLED_PATH
 from taskd.version import VERSION
 from taskd.worker.supervisor import messages as msg
-from taskd.worker.supervisor.cgroups import Cgroups, delegated
+from taskd.worker.supervisor.cgroups import CgroupTree, set_up_delegated_tree
 from taskd.worker.supervisor.owner_users import OwnerUsers
-from taskd.worker.supervisor.process_tree import end_leftovers
+from taskd.worker.supervisor.process_tree import kill_leftovers
 from taskd.worker.supervisor.supervisor import STOP_GRACE_S, Supervisor
-from taskd.worker.supervisor.users import TaskIdentity, prepare
+from taskd.worker.supervisor.users import TaskIdentity, reset_inherited_state
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
 BACKLOG = 16
 IDLE_S_MAX = 60.0  # The supervisor exits after this long with no worker, tasks or unrecorded outcomes.
 CHECK_S = 1.0
-COLLECT_S = 30.0
+GC_INTERVAL_S = 30.0
 STOP_POLL_S = 0.01
 STOP_S_MAX = STOP_GRACE_S + 10.0  # Includes time for the worker to record the final outcomes.
 SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as their submitters.
@@ -65,17 +65,17 @@ class SupervisorServer:
         self._listener = listener
         self._loop = Loop()
         self._channel: FrameChannel | None = None  # the connection to the most recently accepted worker
-        self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
+        self._identity = TaskIdentity.from_name(settings.user) if settings.user else TaskIdentity.current()
         _require_access(settings.directory, self._identity)
-        found = delegated()
-        self._no_groups_because = found if isinstance(found, str) else ""
+        cgroups_or_reason = set_up_delegated_tree()
+        self._no_cgroups_reason = cgroups_or_reason if isinstance(cgroups_or_reason, str) else ""
         self._supervisor = Supervisor(
             self._loop,
             self._send,
             f"{settings.directory}/tasks",
             self._identity,
-            _owner_users(settings, self._identity),
-            found if isinstance(found, Cgroups) else None,
+            _load_user_pool(settings, self._identity),
+            cgroups_or_reason if isinstance(cgroups_or_reason, CgroupTree) else None,
             cache_directory=f"{settings.directory}/cache",
             submitters=settings.submitters,
             processes_max=settings.processes_max,
@@ -87,8 +87,8 @@ class SupervisorServer:
         """Serve until this process is no longer needed."""
         self._listener.setblocking(False)
         self._listen()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.on_signal(number, self._stop)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            self._loop.on_signal(signal_number, self._stop)
         self._exit_if_unneeded()
         self._collect_garbage()
         gc.freeze()  # Forked processes share this memory as long as no process writes to it.
@@ -105,12 +105,12 @@ class SupervisorServer:
         """
         gc.collect()
         linux.release_free_memory()
-        self._loop.call_later(COLLECT_S, self._collect_garbage)
+        self._loop.call_later(GC_INTERVAL_S, self._collect_garbage)
 
     def _send(self, message: msg.SupervisorMessage) -> None:
         if self._channel is None:
             return
-        is_progress = isinstance(message, msg.News) and any(began.progress for began in message.began)
+        is_progress = isinstance(message, msg.News) and any(event.progress for event in message.started)
         if not (is_progress and self._channel.is_full):  # Progress would pile up if the worker does not read.
             self._channel.send(msg.encode(message))
 
@@ -152,7 +152,7 @@ class SupervisorServer:
         except (BlockingIOError, ConnectionError):
             return  # The peer has already disconnected.
         except OSError:  # Too many open files. Back off to avoid a busy loop.
-            self._loop.forget(self._listener.fileno())
+            self._loop.unwatch(self._listener.fileno())
             self._loop.call_later(CHECK_S, self._listen)
             return
         stream = FrameStream(connection)
@@ -170,7 +170,7 @@ class SupervisorServer:
     def _on_message(self, channel: FrameChannel, message: msg.FromWorker | None) -> None:
         """Handle the handshake and the worker's queries, and pass its other messages to `_on_request`."""
         if isinstance(message, msg.Connect):
-            self._welcome(channel, message)
+            self._handle_connect(channel, message)
         elif message is None or channel is not self._channel:
             return  # An unknown message from a newer worker, or a message from a replaced worker.
         elif isinstance(message, msg.Leave):
@@ -179,7 +179,7 @@ class SupervisorServer:
         elif isinstance(message, msg.Probe):
             self._send(msg.Alive())
         elif isinstance(message, msg.CheckMachine):
-            self._supervisor.check_machine(message.margin, lambda found: self._send(msg.MachineChecked(found)))
+            self._supervisor.check_machine(message.margin, lambda problems: self._send(msg.MachineChecked(problems)))
         elif isinstance(message, msg.FindParts):
             self._send(msg.PartsFound(message.call, self._supervisor.unpacked_parts(message.parts)))
         elif isinstance(message, msg.FindUses):
@@ -203,19 +203,19 @@ class SupervisorServer:
             self._supervisor.on_query_gpus(message)
         elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
             self._supervisor.pass_to_shim(message)
-        elif isinstance(message, msg.ListStored | msg.RemoveStored | msg.RoomMade):
+        elif isinstance(message, msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse):
             self._supervisor.on_disk_message(message)
         elif isinstance(message, msg.Forget):
             self._supervisor.on_forget(message)
 
-    def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
+    def _handle_connect(self, channel: FrameChannel, message: msg.Connect) -> None:
         """Accept or decline a connecting worker. An accepted connection replaces the previous one.
 
         A different worker is declined until the previous worker's tasks have exited. On the first connection, processes
         left behind by a previous supervisor are killed.
         """
-        if why := self._reason_to_decline(message):
-            channel.send(msg.encode(msg.Declined(why)))
+        if reason := self._reason_to_decline(message):
+            channel.send(msg.encode(msg.Declined(reason)))
             return
         if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
             self._supervisor.forget_all()
@@ -227,14 +227,14 @@ class SupervisorServer:
             self._channel.close()
             self._channel = None
             self._supervisor.on_disconnect()
-        killed = 0 if self._worker else end_leftovers(message.worker)
+        killed = 0 if self._worker else kill_leftovers(message.worker)
         self._worker = message.worker
         self._channel = channel
         welcome = msg.Welcome(
             version=VERSION,
             pid=os.getpid(),
             user=self._identity.name,
-            no_groups_because=self._no_groups_because,
+            no_cgroups_reason=self._no_cgroups_reason,
             held=self._supervisor.held,
             killed=killed,
             submitters=self._settings.submitters,
@@ -262,7 +262,7 @@ class SupervisorServer:
             self._supervisor.on_disconnect()
 
 
-def become(settings: SupervisorSettings) -> NoReturn:
+def exec_supervisor(settings: SupervisorSettings) -> NoReturn:
     """Replace this process with a supervisor. The exec drops the CLI's modules, which would slow down forks."""
     command = subprograms.command("supervisor", msgspec.json.encode(settings).decode())
     os.execve(command[0], command, subprograms.environment(os.environ))  # noqa: S606
@@ -273,7 +273,7 @@ def main(arguments: list[str]) -> None:
     settings = msgspec.json.decode(arguments[0], type=SupervisorSettings)
     os.chdir("/")  # Tasks could enter our working directory via /proc/self/cwd, even if its parent is private.
     try:
-        prepare()
+        reset_inherited_state()
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # Shims lower the limit again.
         listener = _open_listener(settings)
@@ -291,21 +291,21 @@ def _open_listener(settings: SupervisorSettings) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(settings.socket)
-    before = os.umask(0o177)
+    previous_umask = os.umask(0o177)
     try:
         # A long state directory path does not fit in a Unix socket address, so go through a descriptor.
         parent = os.open(os.path.dirname(settings.socket), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         listener.bind(f"/proc/self/fd/{parent}/{os.path.basename(settings.socket)}")
         os.close(parent)
     finally:
-        os.umask(before)
+        os.umask(previous_umask)
     if settings.allowed_uid:
         os.chown(settings.socket, settings.allowed_uid, -1)
     listener.listen(BACKLOG)
     return listener
 
 
-def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
+def _load_user_pool(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
     """Return the pool of task users, if any.
 
     Only the service's supervisor has one, because daemons look for leases in its directory.
@@ -316,22 +316,22 @@ def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> Owner
     if settings.allowed_uid:  # Add the group of the daemon's socket, so that tasks can submit tasks.
         groups += (pwd.getpwuid(settings.allowed_uid).pw_gid,)
     users = OwnerUsers(user_pool.Leases(), tuple(group for group in groups if group))
-    return users if users.exist else None
+    return users if users.has_users else None
 
 
 def _require_access(directory: str, identity: TaskIdentity) -> None:
     """Raise ConfigError if `identity` cannot traverse the path to `directory`."""
-    for above in (Path(directory), *Path(directory).parents):
-        status = above.stat()
+    for ancestor in (Path(directory), *Path(directory).parents):
+        status = ancestor.stat()
         if identity.uid not in (0, status.st_uid) and not status.st_mode & 0o001:
             if status.st_gid in identity.groups and status.st_mode & 0o010:
                 continue
             raise ConfigError(
                 f"{identity.name!r} cannot reach {directory}: "
-                f"let others search {above} (chmod o+x {shlex.quote(str(above))})"
+                f"let others search {ancestor} (chmod o+x {shlex.quote(str(ancestor))})"
             )
 
 
 def _log(text: str) -> None:
-    when = "" if "JOURNAL_STREAM" in os.environ else time.strftime("%Y-%m-%d %H:%M:%S ")
-    sys.stderr.write(f"{when}{text}\n")
+    timestamp = "" if "JOURNAL_STREAM" in os.environ else time.strftime("%Y-%m-%d %H:%M:%S ")
+    sys.stderr.write(f"{timestamp}{text}\n")

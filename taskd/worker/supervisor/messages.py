@@ -18,16 +18,16 @@ from msgspec import Struct
 from taskd.core.tasks.spec import SubmitDir
 from taskd.files.directory_query import DirectoryState, FileQuery, LastUse, StateQuery, UseQuery
 from taskd.files.eviction import DiskState, StoredItem
-from taskd.files.left_files import NO_USAGE, DiskUsage
+from taskd.files.leftover_files import NO_USAGE, DiskUsage
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import AttemptProgress, CopyStatus, SignalTarget
+from taskd.protocol.messages import AttemptProgress, SignalTarget, SnapshotStatus
 from taskd.util.formats.problem import Problem
 
 PROTOCOL = 20
 LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
 
-Kind = TypeVar("Kind")
+MessageT = TypeVar("MessageT")
 
 
 class SupervisorValue(Struct, array_like=True, frozen=True, gc=False):
@@ -133,7 +133,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     # The cache directories that the process needs, each with the sizes in bytes of the archives to unpack there. Only
     # data directories have sizes.
     cached: dict[CacheKey, dict[str, int]] = {}
-    stored: int = 0  # non-commands only: how many of the descriptors are only for the shim
+    input_fd_count: int = 0  # non-commands only: how many of the descriptors are only for the shim
     # Non-commands only: the positions of the descriptors that the process must not share with the worker. It gets a
     # pipe in place of each, and the shim copies from the pipe to the file.
     piped: tuple[int, ...] = ()
@@ -153,7 +153,7 @@ class StartProcess(SupervisorMessage, frozen=True):
         return self.directory not in ("", self.name)
 
     @property
-    def is_guest(self) -> bool:
+    def is_exec_session(self) -> bool:
         """Whether the process uses an earlier attempt's directory without taking it over, as `taskd exec` does."""
         return self.reuses_directory and not self.chain
 
@@ -183,7 +183,7 @@ class KillProcess(SupervisorMessage, frozen=True):
     """
 
     name: str
-    drops_files_because: str = ""
+    drop_files_reason: str = ""
 
 
 class SignalProcess(SupervisorMessage, frozen=True):
@@ -294,7 +294,7 @@ class RemoveStored(SupervisorMessage, frozen=True):
     items: list[StoredItem]
 
 
-class RoomMade(SupervisorMessage, frozen=True, tag="roommade"):
+class FreeSpaceResponse(SupervisorMessage, frozen=True, tag="roommade"):
     """The worker's response to a request for free disk space."""
 
     call: int
@@ -318,7 +318,7 @@ class Welcome(SupervisorMessage, frozen=True):
     version: str
     pid: int
     user: str  # the user that runs tasks
-    no_groups_because: str = ""  # Why cgroups cannot be used. Empty if they can.
+    no_cgroups_reason: str = ""  # Why cgroups cannot be used. Empty if they can.
     held: tuple[HeldProcess, ...] = ()
     killed: int = 0  # number of processes killed that a previous supervisor left behind
     submitters: str = ""  # the group whose members' tasks run as their submitters. Empty: none
@@ -333,17 +333,17 @@ class Declined(SupervisorMessage, frozen=True):
     is_temporary: bool = False  # The worker should retry shortly.
 
 
-class ProcessBegan(SupervisorValue, frozen=True):
+class ProcessStarted(SupervisorValue, frozen=True):
     """An attempt has started or made progress. Not sent for attempts that finish almost immediately."""
 
     name: str
     started_utc: float
     progress: AttemptProgress | None = None
-    copies: CopyStatus | None = None
+    snapshots: SnapshotStatus | None = None
     memory_bytes: int = 0  # see AttemptStarted
 
 
-class ProcessEnded(SupervisorValue, frozen=True):
+class ProcessExited(SupervisorValue, frozen=True):
     """A process and all its descendants have exited.
 
     For a command, this is resent to each new worker until one sends Forget.
@@ -359,8 +359,8 @@ class ProcessEnded(SupervisorValue, frozen=True):
 class News(SupervisorMessage, frozen=True):
     """A batch of process start, progress and exit events."""
 
-    began: tuple[ProcessBegan, ...] = ()
-    ended: tuple[ProcessEnded, ...] = ()
+    started: tuple[ProcessStarted, ...] = ()
+    exited: tuple[ProcessExited, ...] = ()
 
 
 GpuPlatform = Literal["", "nvidia", "wsl", "jetson", "amd"]  # Empty: the kernel has none of these drivers.
@@ -394,7 +394,7 @@ class GpuListing(SupervisorValue, frozen=True):
     gpus: tuple[FoundGpu, ...] = ()
     mig_instances: tuple[str, ...] | None = None  # their UUIDs; None if they are unknown
     fault: Problem | None = None
-    lacks_driver: bool = False  # A machine without a GPU has this fault too.
+    is_driver_missing: bool = False  # A machine without a GPU has this fault too.
 
 
 class GpusChecked(SupervisorMessage, frozen=True):
@@ -423,21 +423,21 @@ class PartsFound(SupervisorMessage, frozen=True):
     """The response to FindParts: the parts that are unpacked in the cache."""
 
     call: int
-    answers: list[str]
+    results: list[str]
 
 
 class DirectoriesChecked(SupervisorMessage, frozen=True):
     """The response to CheckDirectories."""
 
     call: int
-    answers: list[DirectoryState]
+    results: list[DirectoryState]
 
 
 class UsesFound(SupervisorMessage, frozen=True):
     """The response to FindUses."""
 
     call: int
-    answers: list[LastUse | None]
+    results: list[LastUse | None]
 
 
 class DiskContent(SupervisorValue, frozen=True):
@@ -445,17 +445,17 @@ class DiskContent(SupervisorValue, frozen=True):
 
     disk: DiskState
     items: list[StoredItem]
-    passing: DiskUsage = NO_USAGE  # space taken by snapshots and results that are being uploaded
+    in_transit: DiskUsage = NO_USAGE  # space taken by snapshots and results that are being uploaded
 
 
 class StoredListed(SupervisorMessage, frozen=True):
     """The response to ListStored."""
 
     call: int
-    answers: list[DiskContent]
+    results: list[DiskContent]
 
 
-class RoomWanted(SupervisorMessage, frozen=True, tag="roomwanted"):
+class FreeSpaceRequest(SupervisorMessage, frozen=True, tag="roomwanted"):
     """Ask the worker to free space because a disk is low or there are too many directories.
 
     The worker responds with a FreeSpaceResponse that has the same `call`.
@@ -486,7 +486,7 @@ FromWorker = (
     | FindParts
     | ListStored
     | RemoveStored
-    | RoomMade
+    | FreeSpaceResponse
 )
 FromSupervisor = (
     Welcome
@@ -499,17 +499,17 @@ FromSupervisor = (
     | UsesFound
     | PartsFound
     | StoredListed
-    | RoomWanted
+    | FreeSpaceRequest
 )
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode
 FROM_WORKER: msgspec.msgpack.Decoder[FromWorker] = msgspec.msgpack.Decoder(FromWorker)
 FROM_SUPERVISOR: msgspec.msgpack.Decoder[FromSupervisor] = msgspec.msgpack.Decoder(FromSupervisor)
-_TAGS = {each.__struct_config__.tag for each in get_args(FromWorker | FromSupervisor)}
+_TAGS = {message_type.__struct_config__.tag for message_type in get_args(FromWorker | FromSupervisor)}
 
 
-def decode(decoder: msgspec.msgpack.Decoder[Kind], frame: bytes) -> Kind | None:
+def decode(decoder: msgspec.msgpack.Decoder[MessageT], frame: bytes) -> MessageT | None:
     """Decode a frame, or return None for an unknown message from a newer version. Raises msgspec.DecodeError."""
     try:
         return decoder.decode(frame)

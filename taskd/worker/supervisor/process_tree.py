@@ -36,10 +36,10 @@ def children(parent: int | None = None) -> list[int]:
 def descendants(parent: int | None = None) -> list[int]:
     """Return all descendants of a process (default: this one), parents first."""
     children_of = _children_finder()
-    found = children_of(parent or os.getpid())
-    for pid in found:  # The loop also visits the items that it appends.
-        found += children_of(pid)
-    return found
+    pids = children_of(parent or os.getpid())
+    for pid in pids:  # The loop also visits the items that it appends.
+        pids += children_of(pid)
+    return pids
 
 
 def is_descendant(pid: int, ancestor: int) -> bool:
@@ -51,7 +51,7 @@ def is_descendant(pid: int, ancestor: int) -> bool:
     return False
 
 
-def signal_groups(pids: Iterable[int], number: int) -> None:
+def signal_groups(pids: Iterable[int], signal_number: int) -> None:
     """Signal the process group of each of `pids` once, but never our own group.
 
     Signaling a group also reaches a process that is being forked concurrently.
@@ -62,15 +62,15 @@ def signal_groups(pids: Iterable[int], number: int) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             group = os.getpgid(pid)
             if group == os.getpgrp():
-                os.kill(pid, number)
+                os.kill(pid, signal_number)
             elif group not in signalled:
                 signalled.add(group)
-                os.killpg(group, number)
+                os.killpg(group, signal_number)
 
 
 def name_of(pid: int) -> str:
     """Return a process's name as `ps` shows it, or "" if it has exited."""
-    return _read(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
+    return _read_proc_file(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
 
 
 def program_of(pid: int) -> str:
@@ -78,10 +78,10 @@ def program_of(pid: int) -> str:
     return os.path.basename(_read_link(pid, "exe").removesuffix(" (deleted)")) or name_of(pid)
 
 
-def catches(pid: int, number: int) -> bool:
+def has_signal_handler(pid: int, signal_number: int) -> bool:
     """Whether a process has a handler for a standard (not real-time) signal."""
     fields = _fields_after_name(pid)
-    return bool(fields and int(fields[31]) >> (number - 1) & 1)  # the bit mask `sigcatch` in proc(5)
+    return bool(fields and int(fields[31]) >> (signal_number - 1) & 1)  # the bit mask `sigcatch` in proc(5)
 
 
 def pipe_of(pid: int, descriptor: int) -> str:
@@ -96,34 +96,34 @@ def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
     Files that they write elsewhere are included too, because a container can expose the directory under another path.
     Those inodes are read from /proc, because `stat` could hang on another disk.
     """
-    found: set[int] = set()
+    inodes: set[int] = set()
     for pid in pids:
-        for descriptor in _list(pid, "fd"):
+        for descriptor in _list_proc_directory(pid, "fd"):
             link = f"/proc/{pid}/fd/{descriptor}"
             with contextlib.suppress(OSError):
                 path = os.readlink(link) if os.lstat(link).st_mode & stat.S_IWUSR else ""
                 if path.startswith(f"{directory}/"):
-                    found.add(os.stat(link).st_ino)
+                    inodes.add(os.stat(link).st_ino)
                 elif path.startswith("/") and not path.startswith("/dev/"):
-                    found.update(map(int, _INODE.findall(_read(pid, f"fdinfo/{descriptor}"))))
-        found.update(map(int, _SHARED_MAPPING.findall(_read(pid, "maps"))))
-    return found
+                    inodes.update(map(int, _INODE.findall(_read_proc_file(pid, f"fdinfo/{descriptor}"))))
+        inodes.update(map(int, _SHARED_MAPPING.findall(_read_proc_file(pid, "maps"))))
+    return inodes
 
 
-def stands_still(pid: int) -> bool:
+def is_stopped(pid: int) -> bool:
     """Whether all threads of a process are stopped or have exited."""
-    lines = (_read(pid, f"task/{thread}/stat") for thread in _list(pid, "task"))
+    lines = (_read_proc_file(pid, f"task/{thread}/stat") for thread in _list_proc_directory(pid, "task"))
     return all(line.rpartition(b") ")[2][:1] in (b"T", b"t", b"Z", b"X", b"") for line in lines)
 
 
 def command_line_of(pid: int) -> bytes:
     """Return a process's NUL-separated argv, or b"" if it has exited."""
-    return _read(pid, "cmdline")
+    return _read_proc_file(pid, "cmdline")
 
 
 def is_running(pid: int) -> bool:
     """Whether a process exists and is not a zombie."""
-    return bool(_read_memory(pid, "statm"))
+    return bool(_read_memory_file(pid, "statm"))
 
 
 def cpu_s(pid: int) -> float:
@@ -133,14 +133,14 @@ def cpu_s(pid: int) -> float:
 
 def written_bytes(pid: int) -> int:
     """Return the bytes that a process has written to files and pipes, or 0 if it has exited or is inaccessible."""
-    counters = dict(line.split(b": ") for line in _read(pid, "io").splitlines())
+    counters = dict(line.split(b": ") for line in _read_proc_file(pid, "io").splitlines())
     return int(counters.get(b"wchar", 0))
 
 
 class ProcessMemory(NamedTuple):
     """The memory usage of one process, including pages that it shares with others."""
 
-    own_bytes: int  # anonymous, shared and swapped pages
+    non_file_bytes: int  # anonymous, shared and swapped pages
     file_bytes: int  # pages of mapped files, which the kernel can drop
 
 
@@ -149,8 +149,10 @@ def memory_of(pid: int) -> ProcessMemory:
 
     This is fast but counts shared pages in full, so the sum of `non_file_bytes` is an upper bound for `used_bytes`.
     """
-    for thread in _list(pid, "task"):  # The main thread may have exited.
-        if sizes := {name: int(kib) << 10 for name, kib in _STATUS_SIZE.findall(_read(pid, f"task/{thread}/status"))}:
+    for thread in _list_proc_directory(pid, "task"):  # The main thread may have exited.
+        if sizes := {
+            name: int(kib) << 10 for name, kib in _STATUS_SIZE.findall(_read_proc_file(pid, f"task/{thread}/status"))
+        }:
             file_bytes = sizes.pop(b"RssFile", 0)
             return ProcessMemory(sum(sizes.values()), file_bytes)
     return ProcessMemory(0, 0)
@@ -161,10 +163,10 @@ def used_bytes(pids: Iterable[int]) -> int:
     total = 0
     largest_hidden = 0  # Non-dumpable processes do not reveal what they share with each other.
     for pid in pids:
-        if not linux.share_memory(pid, parent_of(pid)):
+        if not linux.shares_address_space(pid, parent_of(pid)):
             size = _proportional_bytes(pid)
             if size is None:
-                largest_hidden = max(largest_hidden, memory_of(pid).own_bytes)
+                largest_hidden = max(largest_hidden, memory_of(pid).non_file_bytes)
             else:
                 total += size
     return total + largest_hidden
@@ -177,7 +179,7 @@ def _proportional_bytes(pid: int) -> int | None:
     not kill a task for such pages either. See smaps_rollup in proc(5).
     """
     sizes_kib = {}
-    for line in _read_memory(pid, "smaps_rollup").splitlines():
+    for line in _read_memory_file(pid, "smaps_rollup").splitlines():
         if line.startswith((b"Pss", b"SwapPss")):
             name, size_kib, _ = line.split()
             sizes_kib[name] = int(size_kib)
@@ -186,28 +188,28 @@ def _proportional_bytes(pid: int) -> int | None:
     return (sizes_kib[b"Pss:"] + sizes_kib.get(b"SwapPss:", 0) - sizes_kib.get(b"Pss_File:", 0)) * 1024
 
 
-def _read_memory(pid: int, name: str) -> bytes:
+def _read_memory_file(pid: int, name: str) -> bytes:
     """Read a memory-related /proc file of a process, from another thread if the main thread has exited."""
-    for thread in _list(pid, "task"):
-        text = _read(pid, f"task/{thread}/{name}")
+    for thread in _list_proc_directory(pid, "task"):
+        text = _read_proc_file(pid, f"task/{thread}/{name}")
         if text and not text.startswith(b"0 "):
             return text
     return b""
 
 
-def end_leftovers(worker: str) -> int:
+def kill_leftovers(worker: str) -> int:
     """Kill this worker's task processes left over from a previous supervisor, and return their count.
 
     They exist only if both that supervisor and their shim were killed. No parent tracks them then, and TASKD_WORKER in
     their environment is the only trace.
     """
-    mark = f"TASKD_WORKER={worker}".encode()
+    marker = f"TASKD_WORKER={worker}".encode()
     spared = set(_ancestors())
     killed: set[int] = set()
     deadline = time.monotonic() + LEFTOVERS_S_MAX
     while True:
         candidates = [pid for pid in _all_processes() if pid not in spared]
-        alive = [pid for pid in candidates if _kill_if_marked(pid, mark)]
+        alive = [pid for pid in candidates if _kill_if_marked(pid, marker)]
         killed.update(alive)
         if not alive or time.monotonic() > deadline:
             break
@@ -215,7 +217,7 @@ def end_leftovers(worker: str) -> int:
     return len(killed)
 
 
-def _kill_if_marked(pid: int, mark: bytes) -> bool:
+def _kill_if_marked(pid: int, marker: bytes) -> bool:
     """Kill a process if its environment contains the NAME=VALUE pair `marker`. Return whether it was signaled."""
     try:
         # Open the pidfd first, so that the signal cannot reach another process that reuses this PID.
@@ -223,7 +225,7 @@ def _kill_if_marked(pid: int, mark: bytes) -> bool:
     except OSError:
         return False
     try:
-        if mark not in _read(pid, "environ").split(b"\0"):
+        if marker not in _read_proc_file(pid, "environ").split(b"\0"):
             return False
         linux.pidfd_send_signal(pidfd, signal.SIGKILL)
     except OSError:
@@ -247,10 +249,14 @@ def _children_finder() -> Callable[[int], list[int]]:
 
 
 def _listed_children(pid: int) -> list[int]:
-    return [int(child) for thread in _list(pid, "task") for child in _read(pid, f"task/{thread}/children").split()]
+    return [
+        int(child)
+        for thread in _list_proc_directory(pid, "task")
+        for child in _read_proc_file(pid, f"task/{thread}/children").split()
+    ]
 
 
-def _list(pid: int, directory: str) -> list[str]:
+def _list_proc_directory(pid: int, directory: str) -> list[str]:
     try:
         return os.listdir(f"/proc/{pid}/{directory}")
     except OSError:
@@ -290,10 +296,10 @@ def group_of(pid: int) -> int:
 
 def _fields_after_name(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat after the name, which may contain spaces. Index 0 is field 3 in proc(5)."""
-    return _read(pid, "stat").rpartition(b")")[2].split()
+    return _read_proc_file(pid, "stat").rpartition(b")")[2].split()
 
 
-def _read(pid: int, name: str) -> bytes:
+def _read_proc_file(pid: int, name: str) -> bytes:
     """Read /proc/PID/NAME. Return b"" if the process has exited or the file is inaccessible."""
     try:
         with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:

@@ -16,13 +16,13 @@ from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim_messages import Activity, SetupStep
 
 REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
-STARTING_S = 3.0  # For a process that needs no files. A busy machine can take this long to start it.
-REPORT_EVERY_S = 1.0
+STARTING_REPORT_AFTER_S = 3.0  # For a process that needs no files. A busy machine can take this long to start it.
+REPORT_INTERVAL_S = 1.0
 # The minimum work that counts as progress. A tool that only retries an unresponsive server does less in a minute.
 TOOL_CPU_S_MIN = 0.2
 TOOL_WRITTEN_BYTES_MIN = 64 << 10
 MACHINE_WRITTEN_BYTES_MIN = 16 << 20  # An idle machine writes less in a minute.
-STARTING = SetupStep("starting", "enters its directory and looks for its program", "none")
+STARTING_STEP = SetupStep("starting", "enters its directory and looks for its program", "none")
 
 
 class SetupProgress:
@@ -31,28 +31,28 @@ class SetupProgress:
     def __init__(self, shim_pid: int, now: float) -> None:
         self.unpacked_bytes = 0  # by the current step
         self._shim_pid = shim_pid
-        self._step = STARTING
+        self._step = STARTING_STEP
         self._last_measurement = 0.0
         self._activity = 0
-        self._report_at = now + STARTING_S
+        self._report_at = now + STARTING_REPORT_AFTER_S
 
-    def begin(self, step: SetupStep, now: float) -> None:
+    def start_step(self, step: SetupStep, now: float) -> None:
         """Record that the shim has moved on to `step`."""
         self.unpacked_bytes = 0
         self._step = step
         self._report_at = min(self._report_at, now + REPORT_AFTER_S)
         self._activity += 1
 
-    def is_due(self, now: float) -> bool:
+    def is_report_due(self, now: float) -> bool:
         return now >= self._report_at
 
-    def report(self, now: float) -> AttemptProgress:
+    def take_report(self, now: float) -> AttemptProgress:
         """Return the current step's progress for the worker, and schedule the next report.
 
         The activity counter increases if the step has done measurable work, which shows the worker that it is not
         stuck.
         """
-        self._report_at = now + REPORT_EVERY_S
+        self._report_at = now + REPORT_INTERVAL_S
         step = self._step
         measured = _MEASURES[step.activity](self._shim_pid)
         if abs(measured - self._last_measurement) >= 1:

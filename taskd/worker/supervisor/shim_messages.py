@@ -7,9 +7,9 @@ from typing import Literal
 import msgspec
 
 from taskd.core.tasks.spec import MEMORY_FULL, ErrorInfo, Outcome, Report, error_info
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.files.upload import DeliveryProgress
-from taskd.protocol.messages import CopyStatus, NewestMetrics, Phase
+from taskd.protocol.messages import NewestMetrics, Phase, SnapshotStatus
 from taskd.util.formats.sizes import format_size
 from taskd.worker.supervisor.messages import (
     CacheKey,
@@ -44,7 +44,7 @@ class Assign(SupervisorMessage, frozen=True):
     cached: dict[CacheKey, str]  # the path of each directory in `start.cached`
     unpacked_parts: dict[str, str]  # for each part still to be unpacked: a directory that already contains it
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
-    private_top: str  # the path for `start.directory`; empty if that is empty
+    sandbox_root: str  # the path for `start.directory`; empty if that is empty
     memory_group: str = ""  # the path of the cgroup that accounts for the process's memory, if any
     has_freezer: bool = False
     is_resumable: bool = False  # The scratch directory belongs to a `resume` task. Also set for `taskd exec`.
@@ -69,14 +69,14 @@ class SetupAdvanced(SupervisorMessage, frozen=True):
     size_bytes: int
 
 
-class SetupEnded(SupervisorMessage, frozen=True):
+class SetupFinished(SupervisorMessage, frozen=True):
     """Follows the last SetupStep. The time limit starts now."""
 
 
 class CommandStarting(SupervisorMessage, frozen=True):
     """Setup is complete. No task code runs before this message is sent."""
 
-    is_in_private_directory: bool = False
+    is_in_scratch_directory: bool = False
 
 
 class ShimAlive(SupervisorMessage, frozen=True):
@@ -96,10 +96,10 @@ class MetricsRead(SupervisorMessage, frozen=True):
     metrics: NewestMetrics
 
 
-class CopiesChanged(SupervisorMessage, frozen=True):
+class SnapshotStatusChanged(SupervisorMessage, frozen=True):
     """A `resume` command has started, a snapshot was taken, or a snapshot is long overdue."""
 
-    status: CopyStatus
+    status: SnapshotStatus
 
 
 class MemoryChanged(SupervisorMessage, frozen=True):
@@ -108,24 +108,24 @@ class MemoryChanged(SupervisorMessage, frozen=True):
     size_bytes: int
 
 
-class AssignmentEnded(SupervisorMessage, frozen=True):
+class AssignmentFinished(SupervisorMessage, frozen=True):
     """The process and its descendants have exited, and its results are stored."""
 
     outcome: Outcome
     ended_utc: float
     report: Report
-    kept: DiskUsage | None = None  # the directory's size, if it is worth retaining
-    lacks_room: bool = False  # The attempt could not start because the disk ran out of bytes or inodes.
+    retained_usage: DiskUsage | None = None  # the directory's size, if it is worth retaining
+    is_out_of_space: bool = False  # The attempt could not start because the disk ran out of bytes or inodes.
     free_bytes_needed: int = 0  # in that case, if the shim knows it
 
 
-class DeliveryBegan(SupervisorMessage, frozen=True):
+class DeliveryStarted(SupervisorMessage, frozen=True):
     """The command has exited, and the shim is processing its files: see delivery.py.
 
     Sent before uploading result files, and before any slow work on leftover files. `result` is the outcome so far.
     """
 
-    ended: AssignmentEnded
+    result: AssignmentFinished
 
 
 class DeliveryAdvanced(SupervisorMessage, frozen=True):
@@ -142,16 +142,16 @@ ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess 
 FromShim = (
     SetupStep
     | SetupAdvanced
-    | SetupEnded
+    | SetupFinished
     | CommandStarting
     | ShimAlive
     | ProgressRead
     | MetricsRead
-    | CopiesChanged
+    | SnapshotStatusChanged
     | MemoryChanged
-    | DeliveryBegan
+    | DeliveryStarted
     | DeliveryAdvanced
-    | AssignmentEnded
+    | AssignmentFinished
     | ShimIdle
 )
 

@@ -19,7 +19,7 @@ from taskd.util.ipc.frames import FrameStream
 from taskd.util.ipc.loop import FrameChannel, Loop
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
-from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.cgroups import CgroupTree
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.shim.attempt import serve
 from taskd.worker.supervisor.shim.process import become_shim
@@ -37,7 +37,7 @@ class ShimKey(Struct, frozen=True):
     user: TaskIdentity
     owner: str
     origin: str
-    common: ProcessEnvironment
+    process_environment: ProcessEnvironment
 
 
 class ShimListener(Protocol):
@@ -46,7 +46,7 @@ class ShimListener(Protocol):
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
         """Handle a message from the shim."""
 
-    def on_shim_lost(self, how: str) -> None:
+    def on_shim_lost(self, cause: str) -> None:
         """Called when the shim dies or is stopped. `cause` is a phrase such as "received signal 9 (Killed)"."""
 
 
@@ -69,7 +69,7 @@ class ShimHandle:
 class ShimPool:
     """All shims of one supervisor."""
 
-    def __init__(self, loop: Loop, children: ChildProcesses, workdirs: Workdirs, cgroups: Cgroups | None) -> None:
+    def __init__(self, loop: Loop, children: ChildProcesses, workdirs: Workdirs, cgroups: CgroupTree | None) -> None:
         self._cgroups = cgroups
         self._loop = loop
         self._children = children
@@ -113,15 +113,21 @@ class ShimPool:
 
     def _fork(self, key: ShimKey) -> ShimHandle:
         """Start a new shim with its own directory, connected to this process by a socket pair. Raises OSError."""
-        common = replace(key.common, variables={**key.common.variables, **key.user.environment()})
-        directory = self._workdirs.make(key.user.uid, key.user.gid)
+        process_environment = replace(
+            key.process_environment, variables={**key.process_environment.variables, **key.user.environment()}
+        )
+        directory = self._workdirs.create(key.user.uid, key.user.gid)
         try:
             supervisor_end, shim_end = socket.socketpair()
             with supervisor_end, shim_end:
                 pid = self._children.fork(
-                    lambda: serve(*become_shim(shim_end, key.user, common.settings, self._cgroups), directory, common),
+                    lambda: serve(
+                        *become_shim(shim_end, key.user, process_environment.settings, self._cgroups),
+                        directory,
+                        process_environment,
+                    ),
                     lambda status: self._on_exit(handle, status),
-                    keep=[shim_end.fileno()],
+                    keep_fds=[shim_end.fileno()],
                 )
                 stream = FrameStream(socket.socket(fileno=supervisor_end.detach()))
         except OSError:
@@ -142,12 +148,12 @@ class ShimPool:
                     self._idle.append(handle)
                     self.retire_idle()
             elif (listener := handle.listener) is not None:
-                if isinstance(message, shim_msg.AssignmentEnded):
+                if isinstance(message, shim_msg.AssignmentFinished):
                     handle.listener = None
                 listener.on_shim_message(message)
 
     def _on_exit(self, handle: ShimHandle, status: int) -> None:
-        handle.channel.read_rest()  # The shim may have reported an outcome before it died.
+        handle.channel.read_remaining()  # The shim may have reported an outcome before it died.
         if handle.listener is not None:
             handle.listener.on_shim_lost(_describe_exit(status))
         else:

@@ -17,23 +17,23 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import NO_SUCH_USER, error_info
 from taskd.files.copies.chunks import SPOOL
 from taskd.files.directory_query import DirectoryState, LastUse, StateQuery, UseQuery
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.util.formats.problem import Problem
 from taskd.util.ipc.frames import close_all
 from taskd.util.ipc.loop import Loop
 from taskd.util.system.user_pool import Lease
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.cache import WorkerCache
-from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.cgroups import CgroupTree
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.disk_guard import DiskGuard, files_per_attempt, measure_directories
 from taskd.worker.supervisor.disk_pressure import DirectorySize, DiskReserve, pressure_problem
-from taskd.worker.supervisor.disk_room import DiskRoom, measure_disk
-from taskd.worker.supervisor.gpus.check import GpuChecks
-from taskd.worker.supervisor.largest_home import LargestHome
+from taskd.worker.supervisor.disk_space import DiskSpaceMonitor, measure_disk
+from taskd.worker.supervisor.gpus.check import GpuChecker
+from taskd.worker.supervisor.largest_home import LargestHomeCheck
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
 from taskd.worker.supervisor.owner_users import OwnerUsers
-from taskd.worker.supervisor.private_directories import PrivateDirectories
+from taskd.worker.supervisor.scratch_directories import ScratchDirectories
 from taskd.worker.supervisor.shim_messages import ProcessEnvironment
 from taskd.worker.supervisor.shim_pool import ShimKey, ShimPool
 from taskd.worker.supervisor.start_ticket import take_ticket
@@ -43,16 +43,16 @@ from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs
 
 NICE_MAX = 19
-ANNOUNCE_S = 0.01  # If a process exits sooner, only its exit is reported.
+START_REPORT_DELAY_S = 0.01  # If a process exits sooner, only its exit is reported.
 MONITOR_S = 0.25
-TRIM_S = 10.0
+HOUSEKEEPING_S = 10.0
 LISTING_POLL_S = 0.01
 STOP_GRACE_S = 10.0  # Delay from SIGTERM to SIGKILL when the supervisor itself is stopped.
 
 
-class _Ended(Struct, frozen=True):
+class _FinishedProcess(Struct, frozen=True):
     held: msg.HeldProcess
-    end: msg.ProcessEnded
+    exit_event: msg.ProcessExited
 
 
 class Supervisor:
@@ -75,7 +75,7 @@ class Supervisor:
         directory: str,
         task_user: TaskIdentity,
         owner_users: OwnerUsers | None,
-        cgroups: Cgroups | None,
+        cgroups: CgroupTree | None,
         *,
         cache_directory: str,
         submitters: str,
@@ -86,32 +86,32 @@ class Supervisor:
         self._send = send
         self._task_user = task_user
         self._owner_users = owner_users
-        self._is_user_named = False  # whether the worker's settings specify the task user
+        self._has_configured_user = False  # whether the worker's settings specify the task user
         self._cgroups = cgroups
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs, cgroups)
         self._cache = WorkerCache(cache_directory, workdirs)
-        self._private_directories = PrivateDirectories(children, workdirs, directory)
+        self._scratch_directories = ScratchDirectories(children, workdirs, directory)
         self._workdirs = workdirs
         self._cache_directory = cache_directory
-        self._disk_room = DiskRoom(loop, directory, cache_directory, send)
+        self._disk_space = DiskSpaceMonitor(loop, directory, cache_directory, send)
         self._machine_check = SupervisorCheck(children, workdirs, directory, task_user)
-        self._largest_home = LargestHome(children, owner_users.leases) if owner_users is not None else None
-        self._gpus = GpuChecks(children, task_user, processes_max, send)
+        self._largest_home = LargestHomeCheck(children, owner_users.leases) if owner_users is not None else None
+        self._gpus = GpuChecker(children, task_user, processes_max, send)
         self._directory = directory
         self._reserve = DiskReserve(directory)
         self._reserve.fill()
         self._disk_guard = DiskGuard(directory)
         self._process_environment = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
-        self._ended_processes: dict[str, _Ended] = {}
+        self._finished_processes: dict[str, _FinishedProcess] = {}
         self._is_stopping = False
         if cgroups is not None:
             cgroups.clear()
         self._monitor()
-        loop.call_later(TRIM_S, self._do_housekeeping)
+        loop.call_later(HOUSEKEEPING_S, self._do_housekeeping)
 
     @property
     def has_processes(self) -> bool:
@@ -120,13 +120,13 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether nothing is running and the worker has recorded every outcome."""
-        return not self._processes and not self._ended_processes
+        return not self._processes and not self._finished_processes
 
     @property
     def held(self) -> tuple[msg.HeldProcess, ...]:
         """The running and unrecorded attempts to hand over to a newly connected worker."""
-        running = (process.held() for process in self._processes.values() if process.start.is_command)
-        return (*running, *(ended.held for ended in self._ended_processes.values()))
+        running = (process.to_held_process() for process in self._processes.values() if process.start.is_command)
+        return (*running, *(finished.held for finished in self._finished_processes.values()))
 
     # -- Worker connections --------------------------------------------------------------------------------------------
 
@@ -135,12 +135,12 @@ class Supervisor:
         self._process_environment = replace(
             self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
         )
-        self._is_user_named = bool(message.user)
-        for ended in self._ended_processes.values():
-            self._send(msg.News(ended=(ended.end,)))
+        self._has_configured_user = bool(message.user)
+        for finished in self._finished_processes.values():
+            self._send(msg.News(exited=(finished.exit_event,)))
         for process in self._processes.values():
-            process.report_again()
-        self._disk_room.on_new_worker()
+            process.resend_status()
+        self._disk_space.on_new_worker()
 
     def on_disconnect(self) -> None:
         """Kill handler and function processes, because no worker would read their results."""
@@ -150,7 +150,7 @@ class Supervisor:
 
     def forget_all(self) -> None:
         """Kill all attempts and discard their outcomes, because they belong to a previous worker."""
-        self._ended_processes.clear()
+        self._finished_processes.clear()
         self._kill_all("its worker was replaced")
 
     def stop(self) -> None:
@@ -164,12 +164,12 @@ class Supervisor:
     def close(self) -> None:
         """Let the idle shims exit, and remove their directories."""
         self._shims.retire_idle(0.0)
-        self._private_directories.tidy()
-        self._private_directories.save()
+        self._scratch_directories.clean_up()
+        self._scratch_directories.save_index()
 
     def _kill_all(self, reason: str) -> None:
         for process in list(self._processes.values()):
-            process.kill(drops_files_because=reason)
+            process.kill(drop_files_reason=reason)
 
     # -- Worker requests -----------------------------------------------------------------------------------------------
 
@@ -183,47 +183,54 @@ class Supervisor:
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
         """Start a process, unless the worker has withdrawn the request or the name is already known."""
         is_withdrawn = not take_ticket(files.pop())
-        if is_withdrawn or message.name in self._processes or message.name in self._ended_processes:
+        if is_withdrawn or message.name in self._processes or message.name in self._finished_processes:
             close_all(files)
             return
         process = SupervisedProcess(
-            message, files, self._shims, self._private_directories, self._disk_room, self._on_began, self._on_end
+            message,
+            files,
+            self._shims,
+            self._scratch_directories,
+            self._disk_space,
+            self._on_started,
+            self._on_finished,
         )
         self._processes[message.name] = process
-        self._disk_room.when_answered(lambda: self._start(process))
+        self._disk_space.after_response(lambda: self._start(process))
 
     def _start(self, process: SupervisedProcess) -> None:
         """Choose the system user for a process, and start it once its directory and enough disk space are free."""
         message = process.start
 
-        def begin(user: TaskIdentity | str | OSError) -> None:
+        def launch_as(user: TaskIdentity | str | OSError) -> None:
             """Launch the process as `user`, now or after a wait. A string or an error is why no user is available."""
             if isinstance(user, OSError):
-                process.refuse(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
+                process.reject(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
                 return
             if isinstance(user, str):
-                problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
-                process.refuse(error_info(NO_SUCH_USER, problem))
+                reason = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
+                process.reject(error_info(NO_SUCH_USER, reason))
                 return
-            if process.waits_for_directory() or process.waits_for_room():
-                self._loop.call_later(MONITOR_S, lambda: begin(user))
+            if process.must_wait_for_directory() or process.must_wait_for_space():
+                self._loop.call_later(MONITOR_S, lambda: launch_as(user))
                 return
             if message.is_exec or message.is_reader:
                 self._reserve.release_if_full()
-            key = ShimKey(self._gpus.with_groups(user), message.owner, message.origin, self._process_environment)
-            process.begin(key, self._cgroups, self._cache)
-            self._loop.call_later(ANNOUNCE_S, process.announce)
+            key = ShimKey(self._gpus.with_gpu_groups(user), message.owner, message.origin, self._process_environment)
+            process.launch(key, self._cgroups, self._cache)
+            self._loop.call_later(START_REPORT_DELAY_S, process.report_start)
 
         if self._is_stopping:
             process.preempt()
-        elif process.lacks_directory:  # Check this first, to avoid leasing a pool user needlessly.
-            process.refuse_for_lack_of_directory()
+        elif process.is_directory_missing:  # Check this first, to avoid leasing a pool user needlessly.
+            process.reject_missing_directory()
         elif message.user:
-            self._users.find(message.user, begin)
-        elif message.origin and self._owner_users is not None and not self._is_user_named:  # Handlers have no origin.
-            begin(self._owner_users.user_for(Lease(message.owner, message.origin)))
+            self._users.find(message.user, launch_as)
+        # Handlers have no origin.
+        elif message.origin and self._owner_users is not None and not self._has_configured_user:
+            launch_as(self._owner_users.user_for(Lease(message.owner, message.origin)))
         else:
-            begin(self._task_user)
+            launch_as(self._task_user)
 
     def on_terminate(self, message: msg.TerminateProcess) -> None:
         """Send SIGTERM to a process and its descendants."""
@@ -233,7 +240,7 @@ class Supervisor:
     def on_kill(self, message: msg.KillProcess) -> None:
         """Kill a process and its descendants."""
         if (process := self._processes.get(message.name)) is not None:
-            process.kill(drops_files_because=message.drops_files_because)
+            process.kill(drop_files_reason=message.drop_files_reason)
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
         """Forward a request to the shim of its process."""
@@ -246,24 +253,24 @@ class Supervisor:
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
         """Check for problems that prevent processes from starting, and for what is filling the disk."""
-        of_homes = self._largest_home.problems() if self._largest_home is not None else []
+        home_problems = self._largest_home.problems() if self._largest_home is not None else []
 
         def on_checked(problems: list[Problem]) -> None:
-            on_done(self._pressure_problems() + problems + of_homes)
+            on_done(self._pressure_problems() + problems + home_problems)
 
         def check() -> None:
             self._machine_check.run(margin, self._process_environment.settings.processes_max, on_checked)
 
-        self._disk_room.check()
-        self._disk_room.when_answered(check)
+        self._disk_space.check()
+        self._disk_space.after_response(check)
 
     def _pressure_problems(self) -> list[Problem]:
-        disk = self._disk_room.measure()
-        if not self._disk_room.has_pressure:
+        disk = self._disk_space.measure()
+        if not self._disk_space.has_pressure:
             return []
-        commands = (it for it in self._processes.values() if it.start.is_command and not it.start.is_guest)
+        commands = (it for it in self._processes.values() if it.start.is_command and not it.start.is_exec_session)
         running = {process.start.task: process.written_directories for process in commands}
-        sizes = dict(self._private_directories.sizes_by_task())
+        sizes = dict(self._scratch_directories.sizes_by_task())
         sizes |= measure_directories(running, files_per_attempt(len(running)))
         directories = (DirectorySize(size_bytes, task, task in running) for task, size_bytes in sizes.items())
         return [pressure_problem(self._directory, disk, directories)]
@@ -271,7 +278,7 @@ class Supervisor:
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
         """Return the archives in `parts` that are already unpacked in the cache, or [] on error."""
         try:
-            return self._cache.unpacked(parts)
+            return self._cache.unpacked_parts(parts)
         except OSError:
             return []
 
@@ -282,70 +289,72 @@ class Supervisor:
         instead.
         """
         states: list[DirectoryState] = []
-        for name in map(self._private_directories.find, query.directories):
-            states.append(self._private_directories.state(name))
-            if query.removes and states[-1] == "kept":
-                self._private_directories.remove(name)
-            elif query.protects and states[-1] != "gone":
-                self._private_directories.protect(name)
+        for name in map(self._scratch_directories.name_for, query.directories):
+            states.append(self._scratch_directories.state(name))
+            if query.should_remove and states[-1] == "kept":
+                self._scratch_directories.remove(name)
+            elif query.should_protect and states[-1] != "gone":
+                self._scratch_directories.protect(name)
         return states
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:
         """Return the last use of each queried `resume` directory, or None for one that is gone."""
-        free_bytes = self._disk_room.measure().free.size_bytes
-        uses = map(self._private_directories.last_use, map(self._private_directories.find, query.directories))
+        free_bytes = self._disk_space.measure().free.size_bytes
+        uses = map(self._scratch_directories.last_use, map(self._scratch_directories.name_for, query.directories))
         return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
-    def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.RoomMade) -> None:
+    def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse) -> None:
         """Handle an eviction message. The worker decides what to evict."""
-        if isinstance(message, msg.RoomMade):
-            self._disk_room.on_answer(message)
+        if isinstance(message, msg.FreeSpaceResponse):
+            self._disk_space.on_response(message)
         elif isinstance(message, msg.RemoveStored):
-            self._disk_room.on_eviction(message)
-            self._private_directories.evict(item for item in message.items if item.kind == "directory")
+            self._disk_space.on_eviction(message)
+            self._scratch_directories.evict(item for item in message.items if item.kind == "directory")
             with contextlib.suppress(OSError):  # The worker continues with other items.
                 self._cache.evict(item for item in message.items if item.kind == "cache entry")
         else:
-            self._private_directories.tidy()
+            self._scratch_directories.clean_up()
             self._list_stored(message, self._changing_directories(), time.monotonic() + msg.LISTING_S_MAX)
 
     def _changing_directories(self) -> set[str]:
         """Return the directories that are being removed or measured."""
-        return self._workdirs.being_removed | self._private_directories.unmeasured
+        return self._workdirs.being_removed | self._scratch_directories.unmeasured
 
-    def _list_stored(self, request: msg.ListStored, awaited: set[str], until: float) -> None:
+    def _list_stored(self, request: msg.ListStored, awaited: set[str], deadline: float) -> None:
         """Send the worker the list of retained and cached directories, from which it chooses what to evict.
 
         The response waits until the `awaited` directories are removed or measured, so that its sizes are accurate. If
         that does not happen by `deadline`, no response is sent.
         """
         if not awaited.isdisjoint(self._changing_directories()):
-            if time.monotonic() < until:
-                self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, until))
+            if time.monotonic() < deadline:
+                self._loop.call_later(LISTING_POLL_S, lambda: self._list_stored(request, awaited, deadline))
             return
-        passing = self._disk_room.pending_upload_usage.plus(DiskUsage(self._spooled_bytes()))
-        contents = [msg.DiskContent(self._disk_room.measure(), self._private_directories.items(request.needs), passing)]
+        in_transit = self._disk_space.pending_upload_usage.plus(DiskUsage(self._spooled_bytes()))
+        contents = [
+            msg.DiskContent(self._disk_space.measure(), self._scratch_directories.list_items(request.needs), in_transit)
+        ]
         with contextlib.suppress(OSError):  # The cache may not exist yet.
-            contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.items(request.needs)))
+            contents.append(msg.DiskContent(measure_disk(self._cache_directory), self._cache.list_items(request.needs)))
         self._send(msg.StoredListed(request.call, contents))
 
     def on_forget(self, message: msg.Forget) -> None:
         """Drop the attempts whose outcomes the worker has journaled."""
         for name in message.names:
-            self._ended_processes.pop(name, None)
+            self._finished_processes.pop(name, None)
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
-    def _on_began(self, began: msg.ProcessBegan) -> None:
-        self._send(msg.News(began=(began,)))
+    def _on_started(self, start_event: msg.ProcessStarted) -> None:
+        self._send(msg.News(started=(start_event,)))
 
-    def _on_end(self, process: SupervisedProcess, end: msg.ProcessEnded) -> None:
+    def _on_finished(self, process: SupervisedProcess, exit_event: msg.ProcessExited) -> None:
         """Report a process's exit. A command's outcome is also retained until a worker has recorded it."""
-        del self._processes[end.name]
-        self._cache.release(end.name)
+        del self._processes[exit_event.name]
+        self._cache.release(exit_event.name)
         if process.start.is_command:
-            self._ended_processes[end.name] = _Ended(process.held(), end)
-        self._send(msg.News(ended=(end,)))
+            self._finished_processes[exit_event.name] = _FinishedProcess(process.to_held_process(), exit_event)
+        self._send(msg.News(exited=(exit_event,)))
 
     def _monitor(self) -> None:
         """Check for overdue shims, idle shims, low disk space and runaway writers. Runs every MONITOR_S."""
@@ -354,13 +363,15 @@ class Supervisor:
         for process in list(self._processes.values()):
             process.check_deadlines(now)
         self._shims.retire_idle()
-        self._private_directories.tidy()
-        self._disk_room.check(has_too_many=self._private_directories.are_too_many)
-        if self._disk_room.has_open_request:
+        self._scratch_directories.clean_up()
+        self._disk_space.check(has_too_many_directories=self._scratch_directories.is_over_limit)
+        if self._disk_space.has_pending_request:
             return
         writers = (process for process in self._processes.values() if not process.is_delivering)
         directories = {process.start.name: paths for process in writers if (paths := process.written_directories)}
-        for name, error in self._disk_guard.find(directories, self._process_environment.settings.scheduler_directory):
+        for name, error in self._disk_guard.find_runaway(
+            directories, self._process_environment.settings.scheduler_directory
+        ):
             self._processes[name].kill(error)
 
     def _spooled_bytes(self) -> int:
@@ -374,13 +385,13 @@ class Supervisor:
 
     def _do_housekeeping(self) -> None:
         """Update scratch directory records, and remove unused cgroups and directories. Runs every HOUSEKEEPING_S."""
-        self._loop.call_later(TRIM_S, self._do_housekeeping)
+        self._loop.call_later(HOUSEKEEPING_S, self._do_housekeeping)
         for process in self._processes.values():
             process.renew_directory()
         if self._cgroups is not None:
             self._cgroups.remove_unused()
         self._workdirs.retry_removals()
-        self._private_directories.save()
+        self._scratch_directories.save_index()
         self._reserve.fill()
         with contextlib.suppress(OSError):  # The next round tries again.
             self._cache.trim(self._process_environment.settings.data_bytes_max)

@@ -14,10 +14,10 @@ import msgspec
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.users import TaskIdentity, check_submitter
 
-ANSWER_S_MAX = 5.0
-REMEMBERED_S = 60.0
+LOOKUP_S_MAX = 5.0
+CACHE_TTL_S = 60.0
 # Short, because an administrator may be adding the user to the group right now.
-REFUSAL_REMEMBERED_S = 5.0
+REJECTION_CACHE_TTL_S = 5.0
 
 OnFound = Callable[[TaskIdentity | str | OSError], None]
 
@@ -36,7 +36,7 @@ class UserLookup:
     def find(self, name: str, on_found: OnFound) -> None:
         """Call `on_found` with the user, or with the reason tasks cannot run as them. Synchronous on a cache hit."""
         now = time.monotonic()
-        self._cache = {each: known for each, known in self._cache.items() if known[1] > now}
+        self._cache = {user_name: cached for user_name, cached in self._cache.items() if cached[1] > now}
         if name in self._cache:
             on_found(self._cache[name][0])
         elif name in self._waiting_callbacks:
@@ -53,15 +53,15 @@ class UserLookup:
             self._fail(name, error)
             return
 
-        def on_end() -> None:
+        def on_done() -> None:
             with open(read_fd, "rb") as pipe:
-                answer = pipe.read()
-            missing = f"this machine did not find the user within {ANSWER_S_MAX:g} s"
-            self._on_answer(name, _decoder.decode(answer) if answer else missing)
+                result = pipe.read()
+            timeout_reason = f"this machine did not find the user within {LOOKUP_S_MAX:g} s"
+            self._on_result(name, _decoder.decode(result) if result else timeout_reason)
 
         try:
             self._children.run_helper(
-                lambda: _write_answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,)
+                lambda: _write_result(write_fd, name, self._group), LOOKUP_S_MAX, on_done, (write_fd,)
             )
         except OSError as error:
             os.close(read_fd)
@@ -74,19 +74,19 @@ class UserLookup:
         for on_found in self._waiting_callbacks.pop(name):
             on_found(error)
 
-    def _on_answer(self, name: str, answer: TaskIdentity | str) -> None:
+    def _on_result(self, name: str, result: TaskIdentity | str) -> None:
         """Cache the user or the rejection reason, and pass it to all callers waiting for this name."""
-        remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S
-        self._cache[name] = answer, time.monotonic() + remembered_s
+        ttl_s = CACHE_TTL_S if isinstance(result, TaskIdentity) else REJECTION_CACHE_TTL_S
+        self._cache[name] = result, time.monotonic() + ttl_s
         for on_found in self._waiting_callbacks.pop(name):
-            on_found(answer)
+            on_found(result)
 
 
-def _write_answer(pipe: int, name: str, group: str) -> None:
+def _write_result(pipe: int, name: str, group: str) -> None:
     """Look up the user and write the result to the pipe. Runs in the helper process."""
-    answer: TaskIdentity | str
+    result: TaskIdentity | str
     try:
-        answer = check_submitter(name, group)
+        result = check_submitter(name, group)
     except (ValueError, KeyError, OSError) as error:
-        answer = str(error)
-    os.write(pipe, msgspec.msgpack.encode(answer))
+        result = str(error)
+    os.write(pipe, msgspec.msgpack.encode(result))

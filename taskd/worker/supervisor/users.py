@@ -34,10 +34,10 @@ class TaskIdentity(Struct, frozen=True):
     groups: tuple[int, ...]
     home: str
     shell: str
-    lent: tuple[Leases, Lease] | None = None  # set for a pool user
+    lease: tuple[Leases, Lease] | None = None  # set for a pool user
 
     @classmethod
-    def named(cls, name: str) -> TaskIdentity:
+    def from_name(cls, name: str) -> TaskIdentity:
         """Look up the user specified by the systemd unit or the settings. Raises ConfigError if root or unknown."""
         try:
             return _look_up(name)
@@ -45,7 +45,7 @@ class TaskIdentity(Struct, frozen=True):
             raise ConfigError(f"tasks cannot run as {name!r}: {error}") from None
 
     @classmethod
-    def own(cls) -> TaskIdentity:
+    def current(cls) -> TaskIdentity:
         """Return the user of this process."""
         try:
             return _identity(pwd.getpwuid(os.getuid()), tuple(os.getgroups()))
@@ -67,8 +67,8 @@ class TaskIdentity(Struct, frozen=True):
             return
         assert self.uid != 0, self.name
         hard = resource.getrlimit(resource.RLIMIT_NPROC)[1]
-        most = processes_max if hard == resource.RLIM_INFINITY else min(processes_max, hard)
-        resource.setrlimit(resource.RLIMIT_NPROC, (most, most))
+        limit = processes_max if hard == resource.RLIM_INFINITY else min(processes_max, hard)
+        resource.setrlimit(resource.RLIMIT_NPROC, (limit, limit))
         os.setgroups(self.groups)
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
@@ -76,18 +76,18 @@ class TaskIdentity(Struct, frozen=True):
         # After the switch, the kernel retains the inheritable capabilities and, if requested, all others too.
         linux.drop_capabilities()
         # `free_user` revokes the lease and then kills the user's processes. It would miss one that is still root.
-        if self.lent is not None and self.lent[0].of(self.name) != self.lent[1]:
+        if self.lease is not None and self.lease[0].get(self.name) != self.lease[1]:
             raise PermissionError(errno.EPERM, f"{self.name} has just been freed")
 
 
-def prepare() -> None:
+def reset_inherited_state() -> None:
     """Reset what all tasks inherit from this process: default signal handling, the default umask, and no core dumps.
 
     Call this once at startup. Raises OSError or ValueError.
     """
-    for number in signal.valid_signals():
-        if signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_POPEN:
-            signal.signal(number, signal.SIG_DFL)
+    for signal_number in signal.valid_signals():
+        if signal.getsignal(signal_number) is signal.SIG_IGN and signal_number not in _RESTORED_BY_POPEN:
+            signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.umask(_UMASK)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
@@ -104,10 +104,10 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
     if (other := pwd.getpwuid(identity.uid).pw_name) != name:
         raise ValueError(f"the user id {identity.uid} also belongs to {other!r}")
     try:
-        wanted = grp.getgrnam(group).gr_gid
+        group_id = grp.getgrnam(group).gr_gid
     except KeyError:
         raise ValueError(f"there is no group {group!r} on this machine") from None
-    if wanted not in identity.groups:
+    if group_id not in identity.groups:
         raise ValueError(f"this user is not in the group {group!r} on this machine")
     return identity
 

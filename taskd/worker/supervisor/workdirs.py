@@ -37,7 +37,7 @@ class Workdirs:
                 self._last_number = max(self._last_number, int(dir_entry.name))
                 self.remove(dir_entry.path, dir_entry.stat(follow_symlinks=False).st_uid)
 
-    def make(self, uid: int, gid: int) -> str:
+    def create(self, uid: int, gid: int) -> str:
         """Create a directory that only this user can enter, and return its path. Raises OSError."""
         self._last_number += 1
         path = f"{self._path}/{self._last_number}"
@@ -85,12 +85,12 @@ class Workdirs:
             return
         paths = self._paths_to_remove[uid]
 
-        def work() -> None:
+        def empty_directories() -> None:
             become_owner(uid)
             for path in paths:
                 remove_contents(path)
 
-        def on_end() -> None:
+        def on_done() -> None:
             for path in paths:
                 try:
                     os.rmdir(path)
@@ -101,7 +101,7 @@ class Workdirs:
             self._start_helper(uid)
 
         with contextlib.suppress(OSError):  # The fork failed. The next helper picks up these paths.
-            self._children.run_helper(work, REMOVE_S_MAX, on_end)
+            self._children.run_helper(empty_directories, REMOVE_S_MAX, on_done)
             self._uids_with_helper.add(uid)
             del self._paths_to_remove[uid]
 
@@ -123,44 +123,44 @@ def remove_contents(path: str) -> bool:
     """
     try:
         os.chmod(path, 0o700)
-        top = os.open(path, _OPEN_DIRECTORY)
+        root_fd = os.open(path, _OPEN_DIRECTORY)
     except OSError:
         return False
     try:
-        pending = os.listdir(top)
+        pending = os.listdir(root_fd)
         while pending:
             name = pending.pop()
             with contextlib.suppress(OSError):
                 try:
-                    os.unlink(name, dir_fd=top)
+                    os.unlink(name, dir_fd=root_fd)
                 except IsADirectoryError:
-                    _flatten(top, name, pending)
-        return not os.listdir(top)
+                    _flatten(root_fd, name, pending)
+        return not os.listdir(root_fd)
     finally:
-        os.close(top)
+        os.close(root_fd)
 
 
-def _flatten(top: int, name: str, pending: list[str]) -> None:
+def _flatten(root_fd: int, name: str, pending: list[str]) -> None:
     """Remove the directory `name` in `root_fd`, moving its subdirectories to `root_fd` and onto `pending`."""
     try:
-        os.rmdir(name, dir_fd=top)  # Most are empty.
+        os.rmdir(name, dir_fd=root_fd)  # Most are empty.
         return
     except OSError as error:
         if error.errno == errno.EBUSY:  # A mount point: the files in it are not the task's.
             raise
-    os.chmod(name, 0o700, dir_fd=top)
-    directory = os.open(name, _OPEN_DIRECTORY, dir_fd=top)
+    os.chmod(name, 0o700, dir_fd=root_fd)
+    directory_fd = os.open(name, _OPEN_DIRECTORY, dir_fd=root_fd)
     try:
-        for child in os.listdir(directory):
+        for child in os.listdir(directory_fd):
             with contextlib.suppress(OSError):
                 try:
-                    os.unlink(child, dir_fd=directory)
+                    os.unlink(child, dir_fd=directory_fd)
                 except IsADirectoryError:
-                    if not os.access(child, os.W_OK, dir_fd=directory):  # Moving a directory writes to it.
-                        os.chmod(child, 0o700, dir_fd=directory)
+                    if not os.access(child, os.W_OK, dir_fd=directory_fd):  # Moving a directory writes to it.
+                        os.chmod(child, 0o700, dir_fd=directory_fd)
                     moved = os.urandom(8).hex()
-                    os.rename(child, moved, src_dir_fd=directory, dst_dir_fd=top)
+                    os.rename(child, moved, src_dir_fd=directory_fd, dst_dir_fd=root_fd)
                     pending.append(moved)
     finally:
-        os.close(directory)
-    os.rmdir(name, dir_fd=top)
+        os.close(directory_fd)
+    os.rmdir(name, dir_fd=root_fd)

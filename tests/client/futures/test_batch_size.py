@@ -20,7 +20,7 @@ def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
             now_utc += size * call_s / slots
             heapq.heappush(running, (now_utc, size))
         _, size = heapq.heappop(running)
-        sizer.on_ended(size, size * call_s)
+        sizer.on_finished(size, size * call_s)
     return sizes
 
 
@@ -47,15 +47,15 @@ def test_the_last_tasks_are_small_so_that_no_slot_waits_long():
 def test_calls_that_become_long_get_smaller_tasks():
     sizer = BatchSizer(2)
     for _ in range(8):
-        sizer.on_ended(400, 0.2)
+        sizer.on_finished(400, 0.2)
     assert sizer.next_size(10_000) == 400
     for _ in range(8):
-        sizer.on_ended(400, 40.0)
+        sizer.on_finished(400, 40.0)
     assert sizer.next_size(10_000) == 100
-    sizer.on_ended(100, 10.0)
+    sizer.on_finished(100, 10.0)
     assert sizer.next_size(10_000) == 25
 
 
 def test_a_loop_of_submit_pauses_a_few_times_and_only_when_all_slots_have_work():
     sizer = BatchSizer(100)
-    assert [task for task in range(1, 10_000) if sizer.pause_s()] == [400, 800, 1200]
+    assert [task for task in range(1, 10_000) if sizer.next_pause_s()] == [400, 800, 1200]

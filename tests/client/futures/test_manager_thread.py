@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from taskd.client import Client
-from taskd.client.answers import Result
 from taskd.client.errors import NoDaemon, TaskdError
 from taskd.client.futures import manager_thread
 from taskd.client.futures.batch_size import BatchSizer
@@ -21,6 +20,7 @@ from taskd.client.futures.main_program import NO_VARIABLES
 from taskd.client.futures.manager_thread import SUBMISSIONS_MAX, ManagerThread
 from taskd.client.futures.outcomes import Outcomes
 from taskd.client.futures.serialization import Pickled
+from taskd.client.responses import Result
 from tests.support.cluster import eventually
 from tests.support.fake_daemon import FakeDaemon
 
@@ -84,14 +84,14 @@ def test_each_call_gets_its_own_result_after_streams_were_merged(daemon, monkeyp
 
 
 def test_a_call_waits_for_room_in_a_full_queue(daemon, monkeypatch):
-    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
     daemon.refuse("/v1/tasks", 429, "overloaded", times=SUBMISSIONS_MAX + 1)
     with manager_for(daemon) as manager:
         assert [submit(manager, "echo").result(WAIT_S)] == list(daemon.tasks)
 
 
 def test_calls_that_are_cancelled_while_the_queue_is_full_do_not_run_later(daemon, monkeypatch):
-    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
     daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
     with manager_for(daemon) as manager:
         alone = submit(manager, "echo")
@@ -109,7 +109,7 @@ def test_calls_that_are_cancelled_while_the_queue_is_full_do_not_run_later(daemo
 
 
 def test_a_shutdown_cancels_the_calls_that_a_full_queue_has_refused(daemon, monkeypatch):
-    monkeypatch.setattr(manager_thread, "FULL_DELAY_S", 0.01)
+    monkeypatch.setattr(manager_thread, "OVERLOADED_DELAY_S", 0.01)
     daemon.refuse("/v1/tasks", 429, "overloaded", times=10_000)
     with manager_for(daemon) as manager:
         refused = submit(manager, "echo")

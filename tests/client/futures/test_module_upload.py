@@ -39,7 +39,7 @@ def names(archive: bytes, project: Path) -> set[str]:
 
 def test_loaded_modules_of_the_user_travel_with_their_whole_packages(project):
     importlib.import_module("shapes.round")
-    archive = module_upload.OwnModules(True).archive().data
+    archive = module_upload.UserModules(True).archive().data
     assert names(archive, project) == {"shapes/__init__.py", "shapes/round.py", "shapes/areas.json"}
     assert names(archive, Path(taskd.__file__).parent) == set()
     libraries = names(archive, Path(module_upload.LIBRARIES_ROOT))
@@ -62,12 +62,12 @@ def test_modules_travel_that_only_a_function_imports(project):
     (project / "program.py").write_text(cell)
     (project / "helpers.py").write_text("from shapes.round import PI\nimport helpers")
     for main in (SimpleNamespace(__file__=str(project / "program.py")), SimpleNamespace(_ih=["", cell])):
-        assert module_upload.own_modules({"__main__": main}).keys() == {"helpers", "shapes"}
+        assert module_upload.user_module_mtimes({"__main__": main}).keys() == {"helpers", "shapes"}
 
 
 def test_a_changed_module_makes_another_archive(project, monkeypatch):
     monkeypatch.setattr(module_upload, "CHECK_INTERVAL_S", -1.0)
-    own = module_upload.OwnModules(True)
+    own = module_upload.UserModules(True)
     importlib.import_module("helpers")
     first = own.archive()
     assert own.archive() is first
@@ -78,7 +78,7 @@ def test_a_changed_module_makes_another_archive(project, monkeypatch):
 
 def test_a_module_travels_right_after_its_import(project, monkeypatch):
     monkeypatch.setattr(module_upload, "CHECK_INTERVAL_S", 3600.0)
-    own = module_upload.OwnModules(True)
+    own = module_upload.UserModules(True)
     assert names(own.archive().data, project) == set()
     importlib.import_module("helpers")
     assert names(own.archive().data, project) == {"helpers.py"}
@@ -86,7 +86,7 @@ def test_a_module_travels_right_after_its_import(project, monkeypatch):
 
 def test_ship_names_other_modules_or_none(project):
     for ship, wanted in ((["helpers"], {"helpers.py"}), (False, set())):
-        assert names(module_upload.OwnModules(ship).archive().data, project) == wanted
+        assert names(module_upload.UserModules(ship).archive().data, project) == wanted
     with pytest.raises(ModuleNotFoundError, match="'no_such_module'"):
         module_upload.pack(["no_such_module"])
 

@@ -8,9 +8,9 @@ from concurrent.futures.process import BrokenProcessPool
 
 import pytest
 
-from taskd.client.answers import Result
 from taskd.client.errors import TaskFailed
 from taskd.client.futures.outcomes import Outcomes, WorkerCrashed, error_of_task
+from taskd.client.responses import Result
 from taskd.schema.tasks import ErrorView
 
 

@@ -27,11 +27,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from taskd.client import submission
-from taskd.client.answers import decode_result
 from taskd.client.handler.hints import InvalidParams, Parameters, UnusableHint
+from taskd.client.responses import decode_result
 from taskd.util.formats.json_form import to_json
-from taskd.util.formats.param_schema import Checker
-from taskd.worker.runner.handlers.outcomes import failure_of
+from taskd.util.formats.param_schema import ParamsValidator
+from taskd.worker.runner.handlers.outcomes import describe_failure
 from tests.support.gate import NOT_APPLICABLE
 
 
@@ -156,10 +156,10 @@ def parameters_with(hint: Any) -> Parameters:
 
 def received(hint: Any, value: Any) -> Any:
     """What a handler gets: through the encoder of the client, the check of the leader and the decoder of the worker."""
-    _, task = submission.one(b'{"type":"it"', {"value": value})
+    _, task = submission.encode_task(b'{"type":"it"', {"value": value})
     params = task.partition(b',"params":')[2][:-1]
     parameters = parameters_with(hint)
-    objection = Checker(parameters.schema).check(params)
+    objection = ParamsValidator(parameters.schema).check(params)
     argument = parameters.bind(params)[1]["value"]
     assert objection is None, "the leader is stricter than the worker"
     return argument
@@ -464,7 +464,7 @@ def test_unpacked_keywords_are_parameters() -> None:
     assert parameters.bind(b'{"source": "a"}') == ((), {"count": 1, "source": "a"})
     _, keywords = parameters.bind(b'{"source": "a", "amount": "2", "order": {"amount": "3"}}')
     assert keywords == {"count": 1, "source": "a", "amount": Decimal(2), "order": Order(amount=Decimal(3))}
-    leader = Checker(parameters.schema)
+    leader = ParamsValidator(parameters.schema)
     assert leader.check(b'{"source": "a"}') is None
     assert leader.check(b"{}") == "params.source: is missing"
     with pytest.raises(InvalidParams, match=r"^params\.depth: unknown parameter"):
@@ -507,6 +507,6 @@ def test_a_deeply_nested_group_is_the_error_of_its_call() -> None:
     error: Exception = ValueError()
     for _ in range(1500):
         error = ExceptionGroup("group", [error])
-    _, report = failure_of(error, None)
+    _, report = describe_failure(error, None)
     assert report.error is not None
     assert report.error.type == "ExceptionGroup"

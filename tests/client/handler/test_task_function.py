@@ -15,7 +15,7 @@ from taskd import Retry, around_calls, current, task
 from taskd.client import ApiError
 from taskd.client.handler import HandlerError
 from taskd.testing import recorded_tasks
-from taskd.util.formats.values import format_rate, rate_per_s
+from taskd.util.formats.values import format_rate, parse_rate_per_s
 
 
 @task("bill", retry_on=ConnectionError, backoff="10m", queue="mail")
@@ -91,7 +91,7 @@ def test_wrong_hooks_and_waits_are_refused() -> None:
 
 @pytest.mark.parametrize("text", ["10/s", "10/m", "7/h", "1/d"])
 def test_rates_are_shown_as_they_were_written(text: str) -> None:
-    assert format_rate(rate_per_s(text)) == text
+    assert format_rate(parse_rate_per_s(text)) == text
 
 
 @pytest.mark.slow

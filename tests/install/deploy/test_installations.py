@@ -191,6 +191,6 @@ def test_each_damage_is_found_and_its_advice_mends_it(lab: Lab, is_system: bool)
 
     lab.anna(f"{sudo}rm {programs}/*-*/_internal/base_library.zip")
     findings = json.loads(lab.anna_fails("folder/taskd doctor --json"))
-    (advice,) = (finding["advice"] for finding in findings if finding["what"] == "command")
+    (advice,) = (finding["advice"] for finding in findings if finding["subject"] == "command")
     assert lab.anna(advice).startswith("ready: ")
     lab.anna("timeout 60 taskd run -- true")

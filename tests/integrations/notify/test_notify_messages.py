@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from taskd.client.answers import Result
-from taskd.client.user_settings import LINE, notify_address
+from taskd.client.responses import Result
+from taskd.client.user_settings import EXAMPLE_LINE, notify_address
 from taskd.errors import ConfigError
 from taskd.integrations.notify.main import send
-from taskd.integrations.notify.message import MessageSubject, NotifyMessage, message_of
-from taskd.util.formats.notify_address import EXAMPLE, SCHEMES, service_of
+from taskd.integrations.notify.message import MessageSubject, NotifyMessage, compose_message
+from taskd.util.formats.notify_address import EXAMPLE, SCHEMES, load_notify_service
 from taskd.util.system.private_files import save_private
 
 SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
@@ -32,13 +32,13 @@ SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
     ],
 )
 def test_the_addresses_of_the_docs_are_accepted(address: str) -> None:
-    service_of(address)
+    load_notify_service(address)
 
 
 def test_each_allowed_scheme_belongs_to_its_plugin() -> None:
     from apprise import NotificationManager
 
-    service_of(EXAMPLE)  # This loads the plugins.
+    load_notify_service(EXAMPLE)  # This loads the plugins.
     for plugin, schemes in SCHEMES.items():
         for scheme in set(schemes) - {"https"}:
             assert NotificationManager()[scheme].__module__.split(".")[2] == plugin
@@ -76,9 +76,9 @@ def test_a_bad_setting_is_refused_with_the_line_to_write(
         save_private(path, text, force=True)
     with pytest.raises(ConfigError) as caught:
         notify_address(True)
-    assert f"into {path}:\n  {LINE}\n" in str(caught.value)
+    assert f"into {path}:\n  {EXAMPLE_LINE}\n" in str(caught.value)
     assert "s3cret" not in str(caught.value)
-    save_private(path, LINE, force=True)
+    save_private(path, EXAMPLE_LINE, force=True)
     assert notify_address(True) == EXAMPLE
 
 
@@ -95,8 +95,8 @@ def test_a_bad_setting_is_refused_with_the_line_to_write(
 )
 def test_which_ends_send_a_message(state: str, reason_code: str, is_sent: bool, is_sent_by_schedule: bool) -> None:
     results = [Result("id", state, reason_code=reason_code)]
-    assert (message_of(MessageSubject("job"), results, only_failures=False) is not None) == is_sent
-    assert (message_of(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
+    assert (compose_message(MessageSubject("job"), results, only_failures=False) is not None) == is_sent
+    assert (compose_message(MessageSubject("job"), results, only_failures=True) is not None) == is_sent_by_schedule
 
 
 SKIPPED = Result("b", "cancelled", reason_code="dependency")
@@ -120,18 +120,18 @@ def test_only_a_failed_task_makes_the_message_a_failure(
     results: list[Result], is_self_contained: bool, verdict: str, is_sent_by_schedule: bool
 ) -> None:
     subject = MessageSubject("job", "run", is_self_contained)
-    assert message_of(subject, results, only_failures=False).verdict == verdict
-    assert (message_of(subject, results, only_failures=True) is not None) == is_sent_by_schedule
+    assert compose_message(subject, results, only_failures=False).verdict == verdict
+    assert (compose_message(subject, results, only_failures=True) is not None) == is_sent_by_schedule
 
 
 @pytest.mark.parametrize(("state", "verdict"), [("cancelled", "cancelled"), ("timed_out", "failed")])
 def test_the_entries_decide_whether_a_sweep_has_failed(state: str, verdict: str) -> None:
     results = [Result("a", "failed"), Result("", "succeeded", index=1), Result("", state, index=2)]
-    assert message_of(MessageSubject("sweep"), results, only_failures=False).verdict == verdict
+    assert compose_message(MessageSubject("sweep"), results, only_failures=False).verdict == verdict
 
 
 def test_a_skipped_task_gets_no_advice_that_cannot_work() -> None:
-    message = message_of(MessageSubject("alarm"), [SKIPPED], only_failures=False)
+    message = compose_message(MessageSubject("alarm"), [SKIPPED], only_failures=False)
     assert message.body.splitlines()[-1].startswith("Details: taskd show ")
 
 
@@ -140,7 +140,7 @@ def test_the_message_about_a_large_array_is_short() -> None:
         Result("", "failed", index=number, reason=f"error {number}\x1b" + "x" * 1000, parameters={"n": str(number)})
         for number in range(1000)
     ]
-    message = message_of(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *entries], only_failures=False)
+    message = compose_message(MessageSubject("job"), [Result("0a1b2c3d", "failed"), *entries], only_failures=False)
     assert message is not None
     assert len(message.body) < 1200
     assert "\x1b" not in message.body
@@ -148,15 +148,17 @@ def test_the_message_about_a_large_array_is_short() -> None:
 
 
 def test_no_retry_is_suggested_that_would_run_other_tasks_too() -> None:
-    message = message_of(MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False)
+    message = compose_message(
+        MessageSubject("list"), [Result("a", "failed"), Result("b", "failed")], only_failures=False
+    )
     assert message is not None
     assert "taskd retry" not in message.body
 
 
 def test_the_query_of_a_webhook_is_sent_or_refused() -> None:
     with pytest.raises(ValueError, match="write a minus"):
-        service_of("json://example.org/hook?token=abc")
-    assert service_of("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
+        load_notify_service("json://example.org/hook?token=abc")
+    assert load_notify_service("json://example.org/hook?-token=abc&method=put&+X-A=1").params == {"token": "abc"}
 
 
 @pytest.mark.slow

@@ -9,5 +9,5 @@ from taskd.integrations.slurm.jobs import Job, JobFilter
 def test_a_job_without_a_qos_is_found_as_normal():
     job = Job(**dict.fromkeys(Job._fields))._replace(labels={}, env={})
     assert columns.qos(job) == "normal"
-    assert JobFilter(qualities=["normal"]).allows(job)
-    assert not JobFilter(qualities=["high"]).allows(job)
+    assert JobFilter(qos_names=["normal"]).matches(job)
+    assert not JobFilter(qos_names=["high"]).matches(job)

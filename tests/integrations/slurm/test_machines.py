@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskd.integrations.slurm.machines import _machine
+from taskd.integrations.slurm.machines import _machine_from_node
 
 NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, "labels": {}, "running": 0}
 
@@ -20,4 +20,7 @@ NODE = {"name": "lab1", "capacity": {"cpus": 4}, "reserved": {}, "usage": None, 
     ],
 )
 def test_each_machine_that_takes_no_jobs_has_a_reason(state: str, message: str, closed: str, reason: str):
-    assert _machine(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason == reason
+    assert (
+        _machine_from_node(NODE | {"state": state, "drain_reason": message, "unavailable_reason": closed}).reason
+        == reason
+    )

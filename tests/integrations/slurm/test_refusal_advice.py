@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from taskd.errors import InvalidRequest
-from taskd.integrations.slurm.commands.sbatch import JobScript, all_options, job_of
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.commands.sbatch import JobScript, build_job, merge_options
+from taskd.integrations.slurm.parser import OptionValues
 from tests.support.advice import Remedy
 
 JOB = "100000420"
@@ -127,7 +127,7 @@ REMEDIES = {
 
 def job_with(options: str) -> dict[str, object]:
     script = JobScript(f"#!/bin/sh\n#SBATCH {options}\n", "/home/ann/job.sh", ())
-    task, job = job_of(script, all_options(script.text, GivenOptions(), {}), {})
+    task, job = build_job(script, merge_options(script.text, OptionValues(), {}), {})
     return task | job._asdict()
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from taskd.client.request import Json
 from taskd.errors import InvalidRequest
-from taskd.integrations.slurm.commands.sbatch import JobScript, all_options, job_of
+from taskd.integrations.slurm.commands.sbatch import JobScript, build_job, merge_options
 from taskd.integrations.slurm.job_input import JobInput
 from taskd.integrations.slurm.mail import notification_fields
 from taskd.integrations.slurm.options import SBATCH
@@ -23,7 +23,7 @@ MAIN = "import sys; from taskd.integrations.slurm.main import main; main(sys.arg
 
 def job_for(words: str, header: str = "", environ: Mapping[str, str] | None = None) -> tuple[Json, JobInput]:
     script = JobScript(f"#!/bin/sh\n{header}\n", "/home/ann/job.sh", ())
-    return job_of(script, all_options(script.text, SBATCH.parse(words.split())[0], environ or {}), environ or {})
+    return build_job(script, merge_options(script.text, SBATCH.parse(words.split())[0], environ or {}), environ or {})
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_the_header_is_read_as_slurm_reads_it(header, name):
 )
 def test_a_script_that_cannot_run_is_refused(script, advice):
     with pytest.raises(InvalidRequest, match=advice):
-        all_options(script, SBATCH.parse([])[0], {})
+        merge_options(script, SBATCH.parse([])[0], {})
 
 
 def test_variables_override_the_script_and_the_command_line_overrides_both():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from taskd.core.tasks.constraints import matches, parse
 from taskd.integrations.slurm import features, gres, hostlist, values
-from taskd.integrations.slurm.output_files import file_name
+from taskd.integrations.slurm.output_files import expand_pattern
 
 
 @pytest.mark.parametrize(
@@ -19,28 +19,28 @@ from taskd.integrations.slurm.output_files import file_name
     [("90", 90), ("0:30", 1), ("1:30:00", 90), ("2-12", 3600), ("1-0:30", 1470), ("UNLIMITED", 0), ("-1", 0)],
 )
 def test_time_limits(text, minutes):
-    assert values.time_limit_s(text) == minutes * 60
+    assert values.parse_time_limit_s(text) == minutes * 60
 
 
 def test_instants():
-    assert values.instant_utc("now+2hours") == pytest.approx(time.time() + 7200, abs=60)
-    assert values.instant_utc("now+90") == pytest.approx(time.time() + 90, abs=60)
-    assert values.instant_utc("4pm") == values.instant_utc("16:00") == values.instant_utc("teatime")
-    assert values.past_instant_utc("00:00") == values.instant_utc("today")
-    assert values.instant_text(values.instant_utc("2027-01-20T12:34")) == "2027-01-20T12:34:00"
+    assert values.parse_time_utc("now+2hours") == pytest.approx(time.time() + 7200, abs=60)
+    assert values.parse_time_utc("now+90") == pytest.approx(time.time() + 90, abs=60)
+    assert values.parse_time_utc("4pm") == values.parse_time_utc("16:00") == values.parse_time_utc("teatime")
+    assert values.parse_past_time_utc("00:00") == values.parse_time_utc("today")
+    assert values.format_time(values.parse_time_utc("2027-01-20T12:34")) == "2027-01-20T12:34:00"
 
 
 @pytest.mark.parametrize(
     ("text", "expected"), [("1-5:2%4", ([1, 3, 5], 2, 4)), ("[3,1-2,2]", ([1, 2, 3], 1, 0)), ("0", ([0], 1, 0))]
 )
 def test_array_indexes(text, expected):
-    assert values.array_indexes(text) == expected
+    assert values.parse_array_indexes(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "3-1", "1-5:0", "1-99999999999999999999999", "a"])
 def test_wrong_array_indexes(text):
     with pytest.raises(ValueError, match=r"specify numbers|split it"):
-        values.array_indexes(text)
+        values.parse_array_indexes(text)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_compressed_hosts_expand_to_the_same_list(hosts):
     ],
 )
 def test_expressions_of_features_choose_the_right_machines(text, meaning):
-    constraints = [parse(constraint) for constraint in features.constraints(text)]
+    constraints = [parse(constraint) for constraint in features.parse_constraints(text)]
     for has in product((False, True), repeat=3):
         labels = {name: "yes" for name, is_there in zip("abc", has, strict=True) if is_there}
         assert all(matches(constraint, labels) for constraint in constraints) == meaning(*has)
@@ -94,12 +94,12 @@ def test_expressions_of_features_choose_the_right_machines(text, meaning):
     ],
 )
 def test_which_gpus_each_task_sees(text, seen):
-    assert ["".join(gres.gpu_binding(text).of_task(task, "4567")) for task in range(3)] == seen.split()
+    assert ["".join(gres.parse_gpu_binding(text).devices_for_task(task, "4567")) for task in range(3)] == seen.split()
 
 
 def test_patterns_of_file_names():
     job = {"SLURM_JOB_ID": "42", "SLURM_JOB_NAME": "fit"}
-    assert file_name("%5x-%4j-%a-%s-%%-%q", job) == "fit-0042-4294967294-batch-%-%q"
-    assert file_name("a%1b%_c%3z%5", job) == "a1b%_c3z5"
-    assert file_name("%J_%2t", job | {"SLURM_STEP_ID": "3", "SLURM_PROCID": "1"}) == "42.3_01"
-    assert file_name("a\\%j", job) == "a%j"
+    assert expand_pattern("%5x-%4j-%a-%s-%%-%q", job) == "fit-0042-4294967294-batch-%-%q"
+    assert expand_pattern("a%1b%_c%3z%5", job) == "a1b%_c3z5"
+    assert expand_pattern("%J_%2t", job | {"SLURM_STEP_ID": "3", "SLURM_PROCID": "1"}) == "42.3_01"
+    assert expand_pattern("a\\%j", job) == "a%j"

@@ -10,7 +10,7 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import options as opt
 from taskd.integrations.slurm import values
 from taskd.integrations.slurm.commands import sbatch, scancel, squeue, srun
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.parser import OptionValues
 from taskd.integrations.slurm.step import with_defaults
 
 
@@ -35,7 +35,7 @@ def test_a_refusal_names_the_variable(run, arguments: list[str], variable: str, 
 
 def test_a_step_takes_the_variables_of_the_user_but_not_all_resources_of_its_job():
     of_job = {"SLURM_MEM_PER_NODE": "100", "SLURM_GPUS": "2", "SLURM_EXPORT_ENV": "NONE"}
-    options = with_defaults(GivenOptions(), of_job | {"SRUN_EXPORT_ENV": "ALL", "SLURM_TIMELIMIT": "2"})
+    options = with_defaults(OptionValues(), of_job | {"SRUN_EXPORT_ENV": "ALL", "SLURM_TIMELIMIT": "2"})
     assert [options.text(option) for option in (opt.MEM, opt.GPUS, opt.EXPORT, opt.TIME)] == ["", "", "ALL", "2"]
 
 
@@ -53,10 +53,10 @@ def test_a_step_takes_the_variables_of_the_user_but_not_all_resources_of_its_job
     ],
 )
 def test_times_follow_slurm_time_format(form: str, day: str, expected: str, monkeypatch: pytest.MonkeyPatch):
-    now_utc = values.instant_utc("2027-01-20T23:00")
+    now_utc = values.parse_time_utc("2027-01-20T23:00")
     monkeypatch.setattr(time, "time", lambda: now_utc)
     monkeypatch.setenv("SLURM_TIME_FORMAT", form)
-    assert values.instant_text(values.instant_utc(f"{day}T12:34")) == expected
+    assert values.format_time(values.parse_time_utc(f"{day}T12:34")) == expected
 
 
 def test_a_variable_alone_cancels_nothing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskd.api.time_left import estimate_s
-from taskd.util.formats.causes import causes_of, own_values
+from taskd.util.formats.causes import causes_of, placeholder_values
 from taskd.util.formats.natural_order import natural_key
 
 
@@ -22,13 +22,13 @@ from taskd.util.formats.natural_order import natural_key
 )
 def test_the_values_of_a_task_are_not_part_of_its_cause(message: str, cause: str) -> None:
     rows = {n: {"fq": f"in/S{n}.fastq.gz", "seed": str(n), "mode": "train" if n % 2 else "eval"} for n in range(1, 31)}
-    failures = [(message.format(n=n), own_values(parameters, n)) for n, parameters in rows.items()]
+    failures = [(message.format(n=n), placeholder_values(parameters, n)) for n, parameters in rows.items()]
     assert set(causes_of(failures)) == {cause}
 
 
 def test_different_causes_stay_apart_and_a_single_message_stays_whole() -> None:
     messages = ["a: HTTP 404", "b: HTTP 404", "c: HTTP 500"]
-    failures = [(message, own_values({"page": message[0]}, None)) for message in messages]
+    failures = [(message, placeholder_values({"page": message[0]}, None)) for message in messages]
     assert causes_of(failures) == ["{page}: HTTP 404", "{page}: HTTP 404", "c: HTTP 500"]
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from taskd.client.handler.declaration import Handler
 from taskd.client.handler.hints import InvalidParams
-from taskd.util.formats.param_schema import Checker
+from taskd.util.formats.param_schema import ParamsValidator
 
 
 class Node(msgspec.Struct):
@@ -55,7 +55,7 @@ def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
 def test_the_checker_refuses_no_more_than_the_worker(function: Callable[..., None], params: dict[str, Any]) -> None:
     handler = Handler("it", function, takes_params=False)
     text = json.dumps(params).encode()
-    wrong = Checker(handler.parameters.schema).check(text)
+    wrong = ParamsValidator(handler.parameters.schema).check(text)
     assert wrong is None or not is_taken_by_the_worker(handler, text), wrong
 
 
@@ -77,7 +77,7 @@ def test_the_checker_refuses_no_more_than_the_worker(function: Callable[..., Non
     ],
 )
 def test_an_error_names_its_place(function: Callable[..., None], params: Any, place: str) -> None:
-    checker = Checker(Handler("it", function, takes_params=False).parameters.schema)
+    checker = ParamsValidator(Handler("it", function, takes_params=False).parameters.schema)
     assert place in (checker.check(json.dumps(params).encode()) or "")
 
 
@@ -94,7 +94,9 @@ def test_an_error_names_its_place(function: Callable[..., None], params: Any, pl
 )
 def test_valid_params_pass(function: Callable[..., None], params: Any) -> None:
     assert (
-        Checker(Handler("it", function, takes_params=False).parameters.schema).check(json.dumps(params).encode())
+        ParamsValidator(Handler("it", function, takes_params=False).parameters.schema).check(
+            json.dumps(params).encode()
+        )
         is None
     )
 
@@ -107,7 +109,7 @@ def test_limits_of_the_schema_are_enforced() -> None:
             "list": {"type": "array", "items": {"type": "number"}, "minItems": 1},
         },
     }  # fmt: skip
-    checker = Checker(json.dumps(schema).encode())
+    checker = ParamsValidator(json.dumps(schema).encode())
     assert checker.check(b'{"number": 9, "text": "aa", "list": [1.5]}') is None
     assert checker.check(b'{"text": "b!"}') is None  # Patterns are not run: they come from another machine.
     for params in (b'{"number": 0}', b'{"number": 10}', b'{"number": 4}', b'{"text": "aaa"}', b'{"list": []}'):
@@ -134,15 +136,15 @@ def test_limits_of_the_schema_are_enforced() -> None:
     ids=lambda schema: repr(schema[:40]),
 )  # fmt: skip
 def test_schemas_that_say_nothing_of_use_refuse_nothing_a_worker_might_take(schema: bytes) -> None:
-    assert Checker(schema).check(b'{"anything": [1, "two", null]}') is None or b"type" in schema
+    assert ParamsValidator(schema).check(b'{"anything": [1, "two", null]}') is None or b"type" in schema
 
 
 def test_a_schema_that_branches_without_end_is_cut() -> None:
     definition = {"type": "object", "properties": {f"p{n}": {"$ref": "#/$defs/a"} for n in range(50)}}
     schema = json.dumps({"$ref": "#/$defs/a", "$defs": {"a": definition}}).encode()
-    assert Checker(schema).check(b'{"p1": {"p2": {}}}') is None
+    assert ParamsValidator(schema).check(b'{"p1": {"p2": {}}}') is None
 
 
 @given(VALUES)
 def test_no_schema_raises(schema: Any) -> None:
-    Checker(json.dumps(schema).encode()).check(b'{"a": 1}')
+    ParamsValidator(json.dumps(schema).encode()).check(b'{"a": 1}')

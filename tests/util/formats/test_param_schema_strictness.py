@@ -17,7 +17,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from taskd.util.formats.param_schema import DEPTH_MAX, OBJECTS_MAX, ROUNDS_MAX, SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.util.formats.param_schema import (
+    DEPTH_MAX,
+    OBJECTS_MAX,
+    RECURSION_LEVELS_MAX,
+    SCHEMA_BYTES_MAX,
+    ParamsValidator,
+    describe_params_error,
+)
 
 
 class Colour(enum.Enum):
@@ -146,7 +153,7 @@ def params_of(hint: Any, *, optional: bool = False) -> type[msgspec.Struct]:
 def test_a_check_is_never_stricter_than_the_handler(name):
     hint = HINTS[name]
     record = params_of(hint)
-    checker, handler = Checker(schema_of(record)), msgspec.json.Decoder(record)
+    checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
     for value in VALUES:
         params = msgspec.json.encode({"it": value})
         try:
@@ -166,7 +173,7 @@ LEFT_TO_THE_HANDLER = {
 @pytest.mark.parametrize("name", [name for name in HINTS if name not in LEFT_TO_THE_HANDLER])
 def test_a_check_is_as_strict_as_the_handler_wherever_it_can(name):
     record = params_of(HINTS[name])
-    checker, handler = Checker(schema_of(record)), msgspec.json.Decoder(record)
+    checker, handler = ParamsValidator(schema_of(record)), msgspec.json.Decoder(record)
     refused = 0
     for value in VALUES:
         params = msgspec.json.encode({"it": value})
@@ -198,19 +205,21 @@ def test_a_check_is_as_strict_as_the_handler_wherever_it_can(name):
 )
 def test_messages_name_the_place(params, message):
     fields = [("path", str), ("width", Annotated[int, Meta(ge=1)], 640), ("point", Point | None, None)]
-    checker = Checker(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True)))
+    checker = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True)))
     assert checker.check(params) == message
 
 
 def test_a_handler_without_params_says_that_it_has_none():
-    checker = Checker(schema_of(msgspec.defstruct("Params", [], forbid_unknown_fields=True)))
+    checker = ParamsValidator(schema_of(msgspec.defstruct("Params", [], forbid_unknown_fields=True)))
     assert checker.check(b"{}") is None
     assert checker.check(b'{"a": 1}') == "params.a: unknown parameter; this task takes none"
 
 
 def test_many_names_are_not_all_listed():
     fields = [(f"field{number}", int, 0) for number in range(50)]
-    wrong = Checker(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True))).check(b'{"a": 1}')
+    wrong = ParamsValidator(schema_of(msgspec.defstruct("Params", fields, forbid_unknown_fields=True))).check(
+        b'{"a": 1}'
+    )
     assert wrong is not None
     assert "field19, …" in wrong
     assert "field20" not in wrong
@@ -218,12 +227,12 @@ def test_many_names_are_not_all_listed():
 
 def test_deeply_nested_params_are_refused_not_fatal():
     record = msgspec.defstruct("Params", [("it", Any)])
-    wrong = Checker(schema_of(record)).check(b'{"it": ' + b"[" * 200_000 + b"]" * 200_000 + b"}")
+    wrong = ParamsValidator(schema_of(record)).check(b'{"it": ' + b"[" * 200_000 + b"]" * 200_000 + b"}")
     assert wrong == "params: nested too deeply"
 
 
 def test_a_wrong_alternative_is_named_where_a_field_tells_them_apart():
-    checker = Checker(schema_of(params_of(Cat | Dog)))
+    checker = ParamsValidator(schema_of(params_of(Cat | Dog)))
     assert checker.check(b'{"it": {"type": "Cat", "lives": "nine"}}') == "params.it.lives: expected `int`, got `str`"
     assert checker.check(b'{"it": {"type": "Cow"}}') == "params.it.type: invalid value 'Cow'"
 
@@ -233,14 +242,16 @@ def test_of_alternatives_of_one_kind_only_the_kind_is_checked():
         {"type": "array", "items": {"type": "integer"}}, {"type": "array", "items": {"type": "string"}},
         {"type": "object", "properties": {"a": {"type": "integer"}}}, {"type": "object", "properties": {}},
     ]}  # fmt: skip
-    checker = Checker(msgspec.json.encode(schema))
+    checker = ParamsValidator(msgspec.json.encode(schema))
     assert checker.check(b'[1, "a"]') is None
     assert checker.check(b'{"a": "b"}') is None
     assert checker.check(b"1") is not None
 
 
 def test_a_list_of_types_and_a_constant_are_understood():
-    checker = Checker(b'{"type": "object", "properties": {"a": {"type": ["string", "null"]}, "b": {"const": "x"}}}')
+    checker = ParamsValidator(
+        b'{"type": "object", "properties": {"a": {"type": ["string", "null"]}, "b": {"const": "x"}}}'
+    )
     assert checker.check(b'{"a": null, "b": "x"}') is None
     assert checker.check(b'{"a": 1}') is not None
     assert checker.check(b'{"b": "y"}') is not None
@@ -287,41 +298,41 @@ def test_a_list_of_types_and_a_constant_are_understood():
     ],
 )
 def test_nonsense_does_no_harm(schema):
-    checker = Checker(schema)
+    checker = ParamsValidator(schema)
     for value in ({}, {"a": 1}, [], ["x"], "aaaa", 7, 10, None, {"t": "a"}):
         checker.check(msgspec.json.encode(value))
 
 
 def test_a_pattern_is_never_run():
-    checker = Checker(b'{"type": "object", "properties": {"a": {"type": "string", "pattern": "^(a+)+$"}}}')
+    checker = ParamsValidator(b'{"type": "object", "properties": {"a": {"type": "string", "pattern": "^(a+)+$"}}}')
     assert checker.check(b'{"a": "' + b"a" * 50 + b'!"}') is None
 
 
 def test_a_schema_too_large_to_be_looked_at_accepts_everything_beyond():
     wide = {f"p{n}": {"type": "object", "properties": {"x": {"type": "integer"}}} for n in range(2 * OBJECTS_MAX)}
-    checker = Checker(json.dumps({"type": "object", "properties": wide}).encode())
+    checker = ParamsValidator(json.dumps({"type": "object", "properties": wide}).encode())
     assert checker.check(b'{"p0": {"x": "wrong"}}') is not None
     assert checker.check(json.dumps({f"p{2 * OBJECTS_MAX - 1}": {"x": "passes"}}).encode()) is None
     deep: dict[str, Any] = {"type": "integer"}
     value: Any = "wrong"
     for _ in range(2 * DEPTH_MAX):
         deep, value = {"type": "array", "items": deep}, [value]
-    assert Checker(json.dumps(deep).encode()).check(json.dumps(value).encode()) is None
+    assert ParamsValidator(json.dumps(deep).encode()).check(json.dumps(value).encode()) is None
 
 
 def test_a_recursive_schema_is_checked_to_a_bounded_depth():
-    checker = Checker(schema_of(params_of(Tree)))
+    checker = ParamsValidator(schema_of(params_of(Tree)))
     assert checker.check(b'{"it": {"value": "x"}}') == "params.it.value: expected `int`, got `str`"
     assert checker.check(b'{"it": {"value": 1, "children": 7}}') is not None
     assert checker.check(b'{"it": {"value": 1, "children": [{"value": "x"}]}}') is not None
     value: Any = {"value": "left to the handler"}
-    for _ in range(ROUNDS_MAX):
+    for _ in range(RECURSION_LEVELS_MAX):
         value = {"value": 1, "children": [value]}
     assert checker.check(msgspec.json.encode({"it": value})) is None
 
 
 def test_an_error_of_another_kind_is_passed_on_unchanged():
-    assert wrong_params(msgspec.ValidationError("odd")) == "params: odd"
+    assert describe_params_error(msgspec.ValidationError("odd")) == "params: odd"
 
 
 json_values = st.recursive(
@@ -344,5 +355,5 @@ schema_values = st.recursive(
 @given(schema=schema_values, params=json_values)
 @settings(max_examples=300)
 def test_any_schema_and_any_params_end_in_an_answer(schema, params):
-    wrong = Checker(json.dumps(schema).encode()).check(json.dumps(params).encode())
+    wrong = ParamsValidator(json.dumps(schema).encode()).check(json.dumps(params).encode())
     assert wrong is None or wrong.startswith("params")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskd.util.formats.urls import without_login
+from taskd.util.formats.urls import strip_url_credentials
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from taskd.util.formats.urls import without_login
     ],
 )
 def test_no_url_keeps_its_password(text: str, expected: str) -> None:
-    assert without_login(text) == expected
+    assert strip_url_credentials(text) == expected

@@ -11,7 +11,7 @@ import pytest
 from taskd.client.grid import Grid
 from taskd.util.formats.cron import find_next
 from taskd.util.formats.json_form import to_json
-from taskd.util.formats.notify_address import service_of
+from taskd.util.formats.notify_address import load_notify_service
 from tests.support.advice import Remedy
 
 # Expressions of Python, whose values are sent as JSON.
@@ -36,12 +36,15 @@ REMEDIES = {
         "find_next('0 0 31 2 *', 'UTC', 0)", "Example: (.*) is 02:30", "find_next(ADVICE, 'UTC', 0)", [2.5 * 3600]
     ),
     "a user name with an at sign": Remedy(
-        "service_of('json://a@b:c@host')", r"write (\S+) for @", "service_of('json://aADVICEb:c@host').user", ["a@b"]
+        "load_notify_service('json://a@b:c@host')",
+        r"write (\S+) for @",
+        "load_notify_service('json://aADVICEb:c@host').user",
+        ["a@b"],
     ),
     "the query of a webhook": Remedy(
-        "service_of('json://host/?token=SECRET')",
+        "load_notify_service('json://host/?token=SECRET')",
         "as in (.*)",
-        "service_of('json://host/ADVICE').params",
+        "load_notify_service('json://host/ADVICE').params",
         [{"token": "SECRET"}],
     ),
     "a large grid": Remedy(
@@ -59,7 +62,7 @@ REMEDIES = {
 def sent(expression: str) -> object:
     import numpy as np
 
-    names = {"os": os, "numpy": np, "Grid": Grid, "find_next": find_next, "service_of": service_of}
+    names = {"os": os, "numpy": np, "Grid": Grid, "find_next": find_next, "load_notify_service": load_notify_service}
     table = SimpleNamespace(to_dict=lambda: {"a": 1})
     return json.loads(to_json(eval(expression, {**names, "table": table}), "params"))
 

@@ -31,7 +31,7 @@ def running(script: str) -> Iterator[subprocess.Popen[bytes]]:
 async def test_a_process_that_owes_an_answer_hangs_only_when_it_stops_running(script: str) -> None:
     hung = asyncio.Event()
     with running(script) as process, closing(HangDetector(lambda: 1, hung.set, process.pid)) as detector:
-        await until(lambda: hung.is_set() or detector.waited_s > 1.2 * hangs.HUNG_S)
+        await until(lambda: hung.is_set() or detector.waited_s > 1.2 * hangs.HANG_TIMEOUT_S)
         assert not hung.is_set()
         process.send_signal(signal.SIGSTOP)
         await until(hung.is_set)
@@ -42,6 +42,6 @@ async def test_the_time_in_which_the_watching_process_is_suspended_does_not_coun
     with closing(HangDetector(lambda: 1, hung.set)) as detector:
         await until(lambda: detector.waited_s > 0)
         before_s = detector.waited_s
-        time.sleep(hangs.HUNG_S)  # noqa: ASYNC251  # This is the suspension.
+        time.sleep(hangs.HANG_TIMEOUT_S)  # noqa: ASYNC251  # This is the suspension.
         await until(lambda: detector.waited_s > before_s)
         assert not hung.is_set()

@@ -7,13 +7,13 @@ import threading
 
 import pytest
 
-from taskd.errors import DiskHangs
-from taskd.util.system import named_path
-from taskd.util.system.named_path import NamedPath
+from taskd.errors import DiskUnresponsive
+from taskd.util.system import path_executor
+from taskd.util.system.path_executor import PathExecutor
 
 
 async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    disk = NamedPath("/nfs/secrets", "no task starts")
+    disk = PathExecutor("/nfs/secrets", "no task starts")
     recovered = asyncio.Event()
     disk.on_recovered = recovered.set
     started = threading.Event()
@@ -23,8 +23,10 @@ async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.
     first = asyncio.create_task(disk.run(lambda: (started.set(), answers.wait())))
     await asyncio.to_thread(started.wait)
     with monkeypatch.context() as patch:
-        patch.setattr(named_path, "HANGS_S", 0.01)
-        with pytest.raises(DiskHangs, match="no task starts, because the disk of /nfs/secrets is not responding"):
+        patch.setattr(path_executor, "HANG_TIMEOUT_S", 0.01)
+        with pytest.raises(
+            DiskUnresponsive, match="no task starts, because the disk of /nfs/secrets is not responding"
+        ):
             await disk.run(lambda: skipped.append(None))
     assert [problem.kind for problem in disk.problems()] == ["disk"]
 

@@ -35,7 +35,7 @@ def test_a_foreign_lock_on_the_run_directory_does_not_stop_a_daemon(locked: Path
 
 def test_a_foreign_lock_on_the_token_directory_does_not_stop_a_change(locked: Path) -> None:
     tokens = TokenFile(locked / "tokens.json")
-    tokens.make("laptop", "ann", "user", 0.0, 0.0)
+    tokens.create("laptop", "ann", "user", 0.0, 0.0)
     assert [token.name for token in tokens.load()] == ["laptop"]
     assert stat.S_IMODE((locked / "tokens.json.lock").stat().st_mode) == 0o600
 

@@ -17,5 +17,5 @@ from taskd.util.system import socket_group
 def test_the_advice_fits_the_user(monkeypatch: pytest.MonkeyPatch, user: str, command: str) -> None:
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: pwd.struct_passwd((user, "x", uid, uid, "", "/", "/bin/sh")))
     monkeypatch.setattr(grp, "getgrnam", lambda name: grp.struct_group((name, "x", 9, ["anna", "taskd-forward"])))
-    assert command in socket_group.advice_for(1000)
+    assert command in socket_group.socket_access_advice(1000)
     assert socket_group.members() == ["anna"]

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from taskd.util.system.thread_pool import THREADS, started_thread_pool
+from taskd.util.system.thread_pool import THREADS, prestarted_thread_pool
 
 
 def test_calls_run_side_by_side_when_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -14,7 +14,7 @@ def test_calls_run_side_by_side_when_no_thread_can_start(monkeypatch: pytest.Mon
         raise RuntimeError("can't start new thread")
 
     together = threading.Barrier(THREADS, timeout=60)
-    with started_thread_pool() as pool:
+    with prestarted_thread_pool() as pool:
         monkeypatch.setattr(threading.Thread, "start", refuse)
         calls = [pool.submit(together.wait) for _ in range(2 * THREADS)]
         assert {call.result() for call in calls} == set(range(THREADS))

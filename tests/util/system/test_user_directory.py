@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd.errors import DirectoryHangs
+from taskd.errors import UserDirectoryUnresponsive
 from taskd.util.system import linux, user_directory
 from taskd.util.system.user_directory import UserDirectory
 
@@ -35,7 +35,7 @@ class Server:
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     made = Server()
     monkeypatch.setattr(pwd, "getpwuid", made.getpwuid)
-    monkeypatch.setattr(user_directory, "KNOWN_FOR_S", 0.0)
+    monkeypatch.setattr(user_directory, "CACHE_TTL_S", 0.0)
     yield made
     made.answers.set()
 
@@ -48,10 +48,10 @@ async def test_only_new_users_of_a_server_that_hangs_are_refused(
     assert await users.user_name(REMOTE) == "user5000"
     server.answers.clear()
     with monkeypatch.context() as patch:
-        patch.setattr(user_directory, "ANSWER_S_MAX", 0.0)
+        patch.setattr(user_directory, "LOOKUP_TIMEOUT_S", 0.0)
         for _ in range(10):
             assert await users.user_name(REMOTE) == "user5000"
-            with pytest.raises(DirectoryHangs):
+            with pytest.raises(UserDirectoryUnresponsive):
                 await users.user_name(OTHER_REMOTE)
     assert await users.user_name(LOCAL) == "user1000"
     assert [problem.kind for problem in users.problems()] == ["user_directory"]
@@ -77,6 +77,6 @@ async def test_known_users_are_served_while_no_thread_can_be_started(
 
 
 def test_the_groups_of_a_user_are_those_that_python_finds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(linux, "_USUAL_GROUPS_MAX", 0)
+    monkeypatch.setattr(linux, "_INITIAL_GROUPS_CAPACITY", 0)
     for account in pwd.getpwall()[:20]:
         assert linux.group_list(account.pw_name, account.pw_gid) == os.getgrouplist(account.pw_name, account.pw_gid)

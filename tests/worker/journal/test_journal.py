@@ -202,9 +202,9 @@ def test_zeros_at_the_end_are_treated_as_a_torn_write(path: Path, history: bytes
 
 
 def test_a_record_of_another_form_is_damage(path: Path):
-    from taskd.worker.journal.records import pack
+    from taskd.worker.journal.records import pack_record
 
-    path.write_bytes(MAGIC + pack(b"\x93\x01\x02\x03"))
+    path.write_bytes(MAGIC + pack_record(b"\x93\x01\x02\x03"))
     with opened(path) as journal:
         assert journal.damage is not None
 

@@ -17,10 +17,10 @@ from tests.support.stage import until
 
 async def test_a_process_cannot_keep_descriptors_of_the_worker_in_flight() -> None:
     requests = RequestSocket()
-    with socket.socket(fileno=requests.their_end) as kept:
+    with socket.socket(fileno=requests.child_fd) as kept:
         requests.send(b"task", [os.open(os.devnull, os.O_RDONLY)])
         await asyncio.sleep(0)
-        assert requests.is_unread
+        assert requests.has_unread_data
         requests.close()
         await until(lambda: not any(fcntl.ioctl(kept, termios.FIONREAD, bytes(4))))
         assert socket.recv_fds(kept, 100, 1)[:2] == (b"", [])

@@ -11,8 +11,8 @@ from uuid import UUID
 
 import pytest
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, ArrayTask, Outcome, TaskSpec
 from taskd.files.directory_query import DirectoryId, StateQuery
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.supervisor.users import TaskIdentity
@@ -66,7 +66,7 @@ async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
     script = "id -u; id -g; id -G; umask; ulimit -c; cat /proc/self/oom_score_adj; echo $HOME $USER"
     script += "; grep -E '^(Cap...|NoNewPrivs|Sig(Blk|Ign)):' /proc/self/status; ls /proc/self/fd"
     end = await stage.run(shell=script)
-    who = TaskIdentity.named(stage.user) if stage.user else TaskIdentity.own()
+    who = TaskIdentity.from_name(stage.user) if stage.user else TaskIdentity.current()
     uid, gid, groups, umask, core, score, names, *rest = end.stdout.splitlines()
     assert (int(uid), int(gid), {int(it) for it in groups.split()} - {who.gid}) == (
         who.uid, who.gid, {*who.groups} - {who.gid},
@@ -117,8 +117,8 @@ async def test_a_task_has_the_umask_of_its_submitter_and_the_next_one_does_not(s
 
 
 async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> None:
-    entry = Entry(UUID("01900000-0000-8000-8000-000000000000").bytes, 17, "a b.jpg")
-    end = await stage.run(shell='echo "$TASKD_ARRAY_ID $TASKD_INDEX $TASKD_ITEM"', entry=entry)
+    entry = ArrayTask(UUID("01900000-0000-8000-8000-000000000000").bytes, 17, "a b.jpg")
+    end = await stage.run(shell='echo "$TASKD_ARRAY_ID $TASKD_INDEX $TASKD_ITEM"', array_task=entry)
     assert end.stdout == "01900000-0000-8000-8000-000000000000 17 a b.jpg\n"
 
 
@@ -141,10 +141,10 @@ async def test_each_task_has_empty_directories_of_its_own_that_can_be_removed(st
     for script in (leave, "true"):
         end = await stage.run(shell=f"{names}; {look}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null", owner="ann")
         directory, temporary, fence, *found = end.stdout.split()
-        assert found == [*["700", stage.user or TaskIdentity.own().name] * 2, "0"]
+        assert found == [*["700", stage.user or TaskIdentity.current().name] * 2, "0"]
         assert end.outcome is Outcome.OK
         await until(lambda temporary=temporary: is_empty(os.path.dirname(temporary)))
-        query = StateQuery([DirectoryId("ann", "scheduler", fence)], removes=True)
+        query = StateQuery([DirectoryId("ann", "scheduler", fence)], should_remove=True)
         assert await stage.supervisor.directory_states(query) == ["kept" if script == leave else "gone"]
         await until(lambda directory=directory: not os.path.exists(os.path.dirname(directory)))
     assert end.report.result == b""
@@ -385,7 +385,7 @@ async def test_without_control_groups_the_memory_that_all_processes_use_is_limit
 async def test_a_hundred_at_once(stage: Stage) -> None:
     opened = len(os.listdir("/proc/self/fd"))
     keys = [new_key() for _ in range(100)]
-    stage.kind.start([Begin(key, TaskSpec("command", argv=("true",))) for key in keys])
+    stage.kind.start([LaunchRequest(key, TaskSpec("command", argv=("true",))) for key in keys])
     assert stage.ended.keys().isdisjoint(keys), "nothing is told from inside start"
     await stage.until(lambda: stage.ended.keys() >= {*keys})
     assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}

@@ -6,7 +6,7 @@ import os
 import pwd
 import signal
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.worker.runner.handlers.messages import FRAME_FILES_MAX
 from tests.support.handler_stage import HandlerStage, python_for_everybody, result_of
@@ -21,7 +21,9 @@ async def test_only_the_user_of_handlers_can_read_the_results_of_earlier_tasks()
         for number in range(2 * FRAME_FILES_MAX):
             file = directory / f"inputs/{number}"
             file.write_text(f'{{"id":"a","name":"scan","index":{number},"state":"succeeded","attempts":1}}\n')
-            begins += [Begin(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(file)})) for _ in range(2)]
+            begins += [
+                LaunchRequest(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(file)})) for _ in range(2)
+            ]
         async with HandlerStage(directory, user=USER) as stage:
             for place, key in enumerate(stage.start_all(*begins)):
                 assert result_of(await stage.end_of(key))[2] == [["scan", place // 2, None]]

@@ -13,8 +13,15 @@ import pytest
 import pytest_asyncio
 import uvloop
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.spec import (
+    ERROR_TEXT_CHARS_MAX,
+    OUTPUT_TAIL_BYTES,
+    RESULT_BYTES_MAX,
+    ArrayTask,
+    Outcome,
+    TaskSpec,
+)
 from taskd.protocol.messages import AttemptProgress
 from taskd.util.system import linux
 from taskd.worker.runner.handlers.messages import ProgressReported
@@ -80,7 +87,7 @@ async def test_a_class_has_one_instance_in_its_process(stage: HandlerStage) -> N
 
 async def test_a_task_without_params_has_none(stage: HandlerStage) -> None:
     key = new_key()
-    stage.pool.start([Begin(key, TaskSpec(type="noop"))])
+    stage.pool.start([LaunchRequest(key, TaskSpec(type="noop"))])
     assert result_of(await stage.end_of(key)) is None
 
 
@@ -110,7 +117,7 @@ async def test_params_that_are_no_object_cost_an_attempt(stage: HandlerStage, pa
     pids = stage.pids
     for type in ("add", "others", "shout", "shout_async"):
         key = new_key()
-        stage.pool.start([Begin(key, TaskSpec(type=type, params=params))])
+        stage.pool.start([LaunchRequest(key, TaskSpec(type=type, params=params))])
         takes_anything = (type, params) == ("shout_async", b"[1]")
         assert (await stage.end_of(key)).outcome is (Outcome.OK if takes_anything else Outcome.EXCEPTION)
     assert stage.pids == pids
@@ -230,7 +237,7 @@ async def test_inputs_do_not_use_up_the_open_files_of_a_shared_process(tmp_path:
     begins = []
     for number in range(600):
         (inputs := tmp_path / f"inputs-{number}").touch()
-        begins.append(Begin(new_key(), TaskSpec("gather", env={"TASKD_INPUTS": str(inputs)})))
+        begins.append(LaunchRequest(new_key(), TaskSpec("gather", env={"TASKD_INPUTS": str(inputs)})))
     async with HandlerStage(tmp_path, modules=("crowd",)) as stage:
         assert {(await stage.end_of(key)).outcome for key in stage.start_all(*begins)} == {Outcome.OK}
 
@@ -238,8 +245,8 @@ async def test_inputs_do_not_use_up_the_open_files_of_a_shared_process(tmp_path:
 async def test_a_call_knows_its_entry_and_the_results_before_it(stage: HandlerStage, tmp_path: Path) -> None:
     inputs = tmp_path / "inputs"
     inputs.write_text('{"id":"a","name":"scan","index":1,"state":"succeeded","result":{"x":2},"attempts":1}\n')
-    entry = Begin(new_key(), TaskSpec("surroundings", entry=Entry(bytes(16), 17, "17")))
-    last = Begin(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(inputs)}))
+    entry = LaunchRequest(new_key(), TaskSpec("surroundings", array_task=ArrayTask(bytes(16), 17, "17")))
+    last = LaunchRequest(new_key(), TaskSpec("surroundings", env={"TASKD_INPUTS": str(inputs)}))
     keys = stage.start_all(entry, last, stage.begin("surroundings"))
     assert [result_of(await stage.end_of(key)) for key in keys] == [
         [17, "17", []], [None, "", [["scan", 1, {"x": 2}]]], [None, "", []],
@@ -257,7 +264,7 @@ async def test_a_call_has_its_own_variables_and_directory(stage: HandlerStage) -
     before = await stage.result("process")
     key, other = new_key(), new_key()
     spec = TaskSpec(type="process", env={"COLOUR": "red", "HOME": "/tmp"}, cwd="/usr")
-    stage.pool.start([Begin(key, spec), Begin(other, TaskSpec(type="process"))])
+    stage.pool.start([LaunchRequest(key, spec), LaunchRequest(other, TaskSpec(type="process"))])
     found, after = result_of(await stage.end_of(key)), result_of(await stage.end_of(other))
     assert (found["cwd"], found["env"]["COLOUR"], found["env"]["HOME"]) == ("/usr", "red", "/tmp")
     assert (after["cwd"], after["env"]) == (before["cwd"], before["env"])
@@ -265,7 +272,7 @@ async def test_a_call_has_its_own_variables_and_directory(stage: HandlerStage) -
 
 async def test_a_missing_directory_is_reported(stage: HandlerStage) -> None:
     key = new_key()
-    stage.pool.start([Begin(key, TaskSpec(type="noop", cwd="/no/such/directory"))])
+    stage.pool.start([LaunchRequest(key, TaskSpec(type="noop", cwd="/no/such/directory"))])
     end = await stage.end_of(key)
     assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "DirectoryNotFound")
     assert "/no/such/directory" in end.error.message
@@ -358,7 +365,7 @@ async def test_a_module_that_never_ends_is_left_out(tmp_path: Path, monkeypatch:
 async def test_a_replacement_that_hangs_in_an_import_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.START_S_FIRST", 2.0)
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.START_TIMEOUT_S_MIN", 2.0)
     async with HandlerStage(tmp_path, processes=1, modules=("hangs_once", "moody")) as stage:
         (tmp_path / "taskd.sock.hang").touch()
         await stage.run("crash")

@@ -232,9 +232,9 @@ async def test_calls_that_wait_for_a_process_are_given_back_and_do_not_run(stage
     os.kill(*stage.pids, signal.SIGKILL)
     await until(lambda: not stage.children)
     given_back = stage.start("vanish", mark=str(mark))
-    stage.pool.give_back()
+    stage.pool.requeue_waiting()
     taken_back, staying = stage.start_all(stage.begin("vanish", mark=str(mark)), stage.begin("add", left=1))
-    stage.pool.take_back([taken_back])
+    stage.pool.recall([taken_back])
     for key in (given_back, taken_back):
         assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
     assert result_of(await stage.end_of(staying)) == 2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from tests.support.handler_stage import HandlerStage, result_of, until_gone
 from tests.support.stage import new_key
@@ -57,7 +57,7 @@ async def test_a_shared_process_gives_back_the_calls_that_were_on_their_way(stag
 
 async def test_the_rest_of_a_chunk_is_not_called(stage: HandlerStage) -> None:
     spec = TaskSpec(type="quitting.plain", params=b'[{}, {"how": "directly"}, {}]', many=True)
-    (key,) = stage.start_all(Begin(new_key(), spec))
+    (key,) = stage.start_all(LaunchRequest(new_key(), spec))
     end = await stage.end_of(key)
     pid, *errors = (value for _, value in json.loads(end.report.result)["calls"])
     assert [error["type"] for error in errors] == ["SystemExit", "NotCalled"]

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.worker.runner.handlers import pool
-from taskd.worker.runner.output.memory_capture import KEPT_BYTES_MAX
+from taskd.worker.runner.output.memory_capture import RETAINED_BYTES_MAX
 from tests.support.handler_stage import HandlerStage, result_of
 from tests.support.stage import new_key, until
 
@@ -107,7 +107,7 @@ async def test_calls_waiting_behind_a_long_call_are_recalled(tmp_path: Path) -> 
 async def test_the_leader_can_take_back_queued_calls_but_not_a_running_one(stage: HandlerStage) -> None:
     running, recalled, kept = stage.start_all(stage.begin("spin"), *(stage.begin("add", left=1) for _ in range(2)))
     await stage.until(lambda: running in stage.started)
-    stage.pool.take_back({running, recalled})
+    stage.pool.recall({running, recalled})
     assert (await stage.end_of(recalled)).outcome is Outcome.PREEMPTED
     assert running not in stage.ended
     stage.pool.kill(running)
@@ -151,10 +151,10 @@ async def test_a_call_that_prints_for_ever_does_not_fill_the_memory(stage: Handl
     key = stage.start("chatter")
     (child,) = stage.children
     file = child._process.stdout
-    await until(lambda: os.fstat(file).st_size > 64 * KEPT_BYTES_MAX)
+    await until(lambda: os.fstat(file).st_size > 64 * RETAINED_BYTES_MAX)
     await until(lambda: os.fstat(file).st_blocks * 512 < os.fstat(file).st_size // 4)
     stage.pool.kill(key)
-    assert (await stage.end_of(key)).report.stdout_bytes > 64 * KEPT_BYTES_MAX
+    assert (await stage.end_of(key)).report.stdout_bytes > 64 * RETAINED_BYTES_MAX
 
 
 # -- Wear --------------------------------------------------------------------------------------------------------------
@@ -203,7 +203,7 @@ async def test_an_impossible_memory_limit_is_reported_and_raised(tmp_path: Path)
 async def test_attempts_of_one_task_are_not_mixed_up(stage: HandlerStage) -> None:
     first = new_key()
     second = type(first)(first.task_id, 2, first.term, first.lsn)
-    stage.pool.start([Begin(first, TaskSpec(type="spin")), Begin(second, TaskSpec(type="noop"))])
+    stage.pool.start([LaunchRequest(first, TaskSpec(type="spin")), LaunchRequest(second, TaskSpec(type="noop"))])
     await stage.start_of(first)
     stage.pool.kill(first)
     assert (await stage.end_of(first)).outcome is Outcome.SIGNAL

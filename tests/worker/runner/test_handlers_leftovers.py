@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import Outcome, to_thousandths
+from taskd.core.tasks.spec import Outcome, to_milli_units
 from tests.support.handler_stage import HandlerStage, result_of
 from tests.support.stage import End, is_alive, until
 
@@ -88,7 +88,7 @@ async def test_the_memory_limit_holds_for_its_call_only(stage: HandlerStage) -> 
         (key,) = stage.start_all(replace(begin, spec=replace(begin.spec, resources=resources)))
         return await stage.end_of(key)
 
-    limit = {"memory": to_thousandths(80 * MIB)}
+    limit = {"memory": to_milli_units(80 * MIB)}
     assert result_of(await take(MIB, 0.05, limit)) == MIB
     assert result_of(await take(100 * MIB, 0.05, {})) == 100 * MIB
     assert (await take(100 * MIB, 1000, limit)).outcome is Outcome.OOM
@@ -96,7 +96,7 @@ async def test_the_memory_limit_holds_for_its_call_only(stage: HandlerStage) -> 
 
 
 async def test_a_reservation_protects_a_process_during_its_call_only(stage: HandlerStage) -> None:
-    for resources in ({"memory": to_thousandths(500 * MIB)}, {}):
+    for resources in ({"memory": to_milli_units(500 * MIB)}, {}):
         begin = stage.begin("wait_for_oom_score", is_high=not resources)
         (key,) = stage.start_all(replace(begin, spec=replace(begin.spec, resources=resources)))
         assert (await stage.end_of(key)).outcome is Outcome.OK

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from taskd.client.handler.declaration import LoadProblem
+from taskd.client.handler.declaration import LoadFailure
 from taskd.protocol.messages import HandlerInfo
 from taskd.worker.runner.handlers.messages import Ready, Setup
 from taskd.worker.runner.handlers.process_manager import ProcessManager
@@ -17,7 +17,7 @@ from taskd.worker.runner.handlers.process_manager import ProcessManager
 SETUP = Setup(("app",), (), (), calls_max=0, memory_bytes_max=0, start_share_max=1.0)
 GOOD = Ready((HandlerInfo("send", b"{}"),), (), pid=1)
 EMPTY = Ready((), (), pid=1)
-BROKEN = Ready((), (LoadProblem("app", "SyntaxError"),), pid=1, has_failed_steps=True)
+BROKEN = Ready((), (LoadFailure("app", "SyntaxError"),), pid=1, has_failed_steps=True)
 
 
 class ScriptedChild:
@@ -27,14 +27,14 @@ class ScriptedChild:
         self.setup = setup
         self.started_at = time.monotonic()
         self.page = SimpleNamespace(step="")
-        self.is_ready = self.is_leaving = self.has_started_well = self.wants_recycling = False
+        self.is_ready = self.is_retiring = self.has_started_successfully = self.wants_recycling = False
 
     @property
-    def takes_calls(self) -> bool:
-        return self.is_ready and not self.is_leaving
+    def can_accept_calls(self) -> bool:
+        return self.is_ready and not self.is_retiring
 
-    def leave(self) -> None:
-        self.is_leaving = True
+    def request_exit(self) -> None:
+        self.is_retiring = True
 
 
 def make_ready(manager: ProcessManager, child: Any, ready: Ready) -> None:
@@ -64,7 +64,7 @@ async def test_a_process_from_before_a_reload_does_not_change_why_the_reload_fai
     manager, running, starting = await manager_with_starting_process()
     assert not await reload(manager, found)
     reasons = manager.broken_code
-    running.leave()
+    running.request_exit()
     make_ready(manager, starting, older)
     assert manager.broken_code == reasons
 
@@ -76,5 +76,5 @@ async def test_a_later_process_gives_the_same_reason_for_the_same_code(found: Re
     reasons = manager.broken_code
     manager.keep_at_least(3)
     make_ready(manager, manager.children[-1], found)
-    assert manager.children[-1].is_leaving
+    assert manager.children[-1].is_retiring
     assert manager.broken_code == reasons

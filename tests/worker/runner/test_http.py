@@ -20,12 +20,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, HttpCall, Outcome, TaskSpec
-from taskd.dashboard.socket_owner import user_of
+from taskd.dashboard.socket_owner import peer_uid
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner.base import WorkerContext
-from taskd.worker.runner.http import NO_ANSWER, DirectCalls, HttpCalls, HttpRunner
+from taskd.worker.runner.http import NO_RESPONSE, DirectCalls, HttpCalls, HttpRunner
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from tests.support.cluster import is_listening
 from tests.support.handler_stage import python_for_everybody
@@ -68,7 +68,7 @@ class Service:
     async def user(self, request: web.Request) -> web.Response:
         assert request.transport is not None
         ends = (request.transport.get_extra_info(name) for name in ("peername", "sockname"))
-        return web.json_response(user_of(*ends))
+        return web.json_response(peer_uid(*ends))
 
     async def text(self, _: web.Request) -> web.Response:
         return web.Response(text="grüße\n", content_type="text/html", charset="latin-1")
@@ -192,7 +192,7 @@ class Calls(Audience):
 
     def start_spec(self, spec: TaskSpec) -> AttemptKey:
         key = new_key()
-        self.kind.start([Begin(key, spec)])
+        self.kind.start([LaunchRequest(key, spec)])
         return key
 
     async def run(self, name: str, params: bytes = b"", **call: Any) -> End:
@@ -447,7 +447,7 @@ async def test_kill_closes_the_connection_and_reports_no_signal(calls: Calls) ->
     calls.kind.terminate(key)
     calls.kind.kill(key)
     end = await calls.end_of(key)
-    assert (end.outcome, end.report.signal, end.report.error) == (Outcome.EXCEPTION, None, NO_ANSWER)
+    assert (end.outcome, end.report.signal, end.report.error) == (Outcome.EXCEPTION, None, NO_RESPONSE)
     calls.kind.terminate(key)
     calls.kind.kill(new_key())
 
@@ -456,7 +456,7 @@ async def test_a_kill_before_the_request_starts_sends_nothing(calls: Calls) -> N
     key = calls.start("hangs")
     calls.kind.kill(key)
     end = await calls.end_of(key)
-    assert end.report.error == NO_ANSWER
+    assert end.report.error == NO_RESPONSE
     assert calls.service.requests == []
 
 
@@ -465,10 +465,10 @@ async def test_close_breaks_off_all(calls: Calls) -> None:
     await kind.open()
     keys = [new_key() for _ in range(20)]
     call = HttpCall(str(calls.service.server.make_url("/hangs")))
-    kind.start([Begin(key, TaskSpec("http", http=call)) for key in keys])
+    kind.start([LaunchRequest(key, TaskSpec("http", http=call)) for key in keys])
     await calls.service.is_called.wait()
     await kind.close()
-    assert {calls.ended[key].report.error for key in keys} == {NO_ANSWER}
+    assert {calls.ended[key].report.error for key in keys} == {NO_RESPONSE}
 
 
 @pytest.fixture
@@ -521,7 +521,7 @@ async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
         cancelled = calls.start("hangs")
         await asyncio.wait_for(calls.service.is_called.wait(), WAIT_S)
         calls.kind.kill(cancelled)
-        assert (await calls.end_of(cancelled)).error == NO_ANSWER
+        assert (await calls.end_of(cancelled)).error == NO_RESPONSE
         assert int((await calls.run("user")).report.result) == pwd.getpwnam(USER).pw_uid
         assert (await calls.run("fault")).error.type == "OutOfPaper"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Entry, Outcome
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, ArrayTask, Outcome
 from taskd.files.eviction import Rank
 from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.frames import close_all
@@ -41,13 +41,13 @@ def _say(capture: Capture, text: bytes, stream: Stream = "stdout") -> None:
 
 
 def _begin(output: Output, key: AttemptKey) -> Capture:
-    capture, files = output.begin(key)
+    capture, files = output.start_capture(key)
     close_all(files)
     return capture
 
 
 def _end(output: Output, capture: Capture) -> WrittenOutput:
-    written = capture.end()
+    written = capture.finish()
     output.release(capture)
     return written
 
@@ -195,7 +195,7 @@ async def test_output_that_is_gone_gives_a_warning_and_loses_a_printed_result(
 ) -> None:
     async with Stage(directory) as stage:
         script = f"echo '{{\"loss\": 1}}'; rm {directory}/running/*.stdout"
-        end = await stage.run("sh", "-c", script, entry=Entry(b"array", 1, parameters=parameters))
+        end = await stage.run("sh", "-c", script, array_task=ArrayTask(b"array", 1, parameters=parameters))
     assert end.outcome is outcome
     assert end.report.warnings == ("the worker could not read the stdout of this attempt: No such file or directory",)
 
@@ -226,11 +226,11 @@ async def test_output_is_kept_until_the_outcome_is_journaled(tmp_path: Path) -> 
     captures = [_begin(dead, key) for key in (ended, running)]
     for capture, text in zip(captures, (b"first", b"second"), strict=True):
         _say(capture, text)
-    captures[0].end()
+    captures[0].finish()
     output = Output(tmp_path)
     await output.open([ended, running])
-    _say(output.resumed(running), b" and more")
-    written = [_end(output, output.resumed(key)) for key in (ended, running)]
+    _say(output.resume_capture(running), b" and more")
+    written = [_end(output, output.resume_capture(key)) for key in (ended, running)]
     assert [(it.stdout_bytes, it.stdout_tail) for it in written] == [(5, b"first"), (15, b"second and more")]
 
 
@@ -270,15 +270,15 @@ def test_kept_output_has_its_author_after_a_restart_and_goes_with_its_points(tmp
     first = OutputRetention(tmp_path / "output")
     task_id = new_key().task_id
     (tmp_path / "new").write_bytes(b"x" * 40_960)
-    first.keep(str(tmp_path / "new"), task_id, 1, "stdout", OutputAuthor("ann", 7.0))
-    assert (first.is_too_much(40_000), first.is_too_much(50_000)) == (True, False)
-    first.save()
+    first.add(str(tmp_path / "new"), task_id, 1, "stdout", OutputAuthor("ann", 7.0))
+    assert (first.is_over_limit(40_000), first.is_over_limit(50_000)) == (True, False)
+    first.save_index()
     Path(first.path(task_id, 1, "stdout") + POINTS_SUFFIX).touch()
     second = OutputRetention(tmp_path / "output")
     second.open()
-    assert second.is_too_much(40_000)
-    points, output = sorted(second.items(), key=lambda item: item.rank)
+    assert second.is_over_limit(40_000)
+    points, output = sorted(second.scan_items(), key=lambda item: item.rank)
     assert (points.rank, output.rank, output.owner, output.ran_s) == (Rank.CACHE, Rank.RESULT, "ann", 7.0)
     second.remove([output.name])
-    assert second.items() == []
-    assert not second.is_too_much(0)
+    assert second.scan_items() == []
+    assert not second.is_over_limit(0)

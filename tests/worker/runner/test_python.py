@@ -17,14 +17,14 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, SubmitDir, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner import python
 from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.python import PROGRAM, PythonRunner
 from taskd.worker.supervisor import process_tree
-from taskd.worker.supervisor.shim.ending import LEFTOVERS_S
+from taskd.worker.supervisor.shim.lifecycle import LEFTOVERS_S
 from tests.support.conda import TIMEOUT_S, conda_python, why_no_conda
 from tests.support.function_tasks import work
 from tests.support.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
@@ -46,7 +46,9 @@ class PythonStage(Audience):
     ) -> AttemptKey:
         """Start a task that evaluates these texts."""
         given = {"python": PYTHON, "work": work(*calls, initializer=initializer)}
-        begin = Begin(new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec))
+        begin = LaunchRequest(
+            new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec)
+        )
         self.kind.start([begin])
         return begin.key
 
@@ -134,7 +136,7 @@ async def test_a_function_gets_a_copy_of_the_results_of_earlier_tasks(stage: Pyt
     params = {"python": PYTHON, "work": work("(path := __import__('os').environ['TASKD_INPUTS'], open(path).read())")}
     spec = TaskSpec("python", params=msgspec.json.encode(params), env={"TASKD_INPUTS": str(original)})
     descriptor = os.open(original, os.O_RDONLY)
-    stage.kind.start_with_files(begin := Begin(new_key(), spec), [descriptor])
+    stage.kind.start_with_files(begin := LaunchRequest(new_key(), spec), [descriptor])
     os.close(descriptor)
     [(_, (path, text))] = outcomes(await stage.end_of(begin.key))
     assert (path != str(original), text) == (True, "one\n")

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, HttpCall, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey
-from taskd.worker.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
+from taskd.worker.runner.base import PATH_DEFAULT, OutcomeBuffer, WorkerContext, attempt_ended, base_environment
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.runner import Runner
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
@@ -33,8 +33,8 @@ class Witness:
             raise OSError("not here")
         self.diary.append(f"{self.name} open")
 
-    def start(self, begins: list[Begin]) -> None:
-        self.diary.append(f"{self.name} start {' '.join(begin.spec.type for begin in begins)}")
+    def start(self, requests: list[LaunchRequest]) -> None:
+        self.diary.append(f"{self.name} start {' '.join(begin.spec.type for begin in requests)}")
 
     def terminate(self, key: AttemptKey) -> None:
         self.diary.append(f"{self.name} terminate")
@@ -58,9 +58,12 @@ async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
     diary: list[str] = []
     runner = _runner(tmp_path, diary)
     await runner.open()
-    begins = [Begin(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
-    begins += [Begin(new_key(), TaskSpec("http", http=HttpCall("http://a"))), Begin(new_key(), TaskSpec("python"))]
-    begins.append(Begin(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
+    begins = [LaunchRequest(new_key(), TaskSpec(type)) for type in ("resize", "command", "count", "command")]
+    begins += [
+        LaunchRequest(new_key(), TaskSpec("http", http=HttpCall("http://a"))),
+        LaunchRequest(new_key(), TaskSpec("python")),
+    ]
+    begins.append(LaunchRequest(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
     runner.start(begins)
     runner.terminate(begins[0].key)
     runner.kill(begins[0].key)
@@ -87,9 +90,9 @@ async def test_a_failed_open_leaves_nothing_open(tmp_path: Path) -> None:
 
 async def test_ends_of_one_loop_turn_are_reported_together() -> None:
     told: list[int] = []
-    ends = EndBuffer(lambda _, ended: told.append(len(ended)))
+    ends = OutcomeBuffer(lambda _, ended: told.append(len(ended)))
     for _ in range(3):
-        ends.add(ended(new_key(), Outcome.OK, Report()))
+        ends.add(attempt_ended(new_key(), Outcome.OK, Report()))
     assert told == []
     await asyncio.sleep(0)
     assert told == [3]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec
 from taskd.worker.runner.http import DirectCalls, HttpRunner
 from taskd.worker.runner.secrets import VALUE_BYTES_MAX, SecretRefused, Secrets
@@ -37,17 +37,17 @@ class Vault:
             (self.path / f"{name}.access").chmod(0o600)
         return path
 
-    async def into(self, begin: Begin) -> Begin:
-        return Begin(begin.key, await self.secrets.into(begin.spec))
+    async def into(self, begin: LaunchRequest) -> LaunchRequest:
+        return LaunchRequest(begin.key, await self.secrets.resolve(begin.spec))
 
     def refusal(self, name: str, owner: str = "alice", type: str = "command") -> str:
         with pytest.raises(SecretRefused) as caught:
-            self.secrets.values(TaskSpec(type, owner=owner, secrets={"KEY": name}))
+            self.secrets.read_values(TaskSpec(type, owner=owner, secrets={"KEY": name}))
         assert VALUE not in str(caught.value)
         return str(caught.value)
 
     def value(self, name: str, owner: str = "alice", type: str = "command") -> str:
-        return self.secrets.values(TaskSpec(type, owner=owner, secrets={"KEY": name}))["KEY"]
+        return self.secrets.read_values(TaskSpec(type, owner=owner, secrets={"KEY": name}))["KEY"]
 
 
 @pytest.fixture
@@ -119,7 +119,7 @@ def test_a_secret_can_be_denied_to_holders_of_the_worker_key(vault: Vault) -> No
     assert vault.value("key") == VALUE
     foreign = TaskSpec("command", owner="alice", secrets={"KEY": "key"}, origin="worker")
     with pytest.raises(SecretRefused, match="only for tasks submitted on a scheduler's machine"):
-        vault.secrets.values(foreign)
+        vault.secrets.read_values(foreign)
     vault.add("odd", access='users = ["alice"]\norigin = "worker"')
     assert "cannot be used" in vault.refusal("odd")
 
@@ -143,15 +143,15 @@ def test_a_secret_that_is_not_a_small_text_file_is_refused(vault: Vault, tmp_pat
 
 async def test_a_worker_without_secrets_says_so(tmp_path: Path) -> None:
     with pytest.raises(SecretRefused, match="this worker has no secrets: there is no directory"):
-        Secrets(tmp_path / "none").values(TaskSpec("command", secrets={"A": "b"}))
-    assert await Secrets(tmp_path / "none").into(plain := TaskSpec("command")) is plain
+        Secrets(tmp_path / "none").read_values(TaskSpec("command", secrets={"A": "b"}))
+    assert await Secrets(tmp_path / "none").resolve(plain := TaskSpec("command")) is plain
 
 
 # -- Where they arrive -------------------------------------------------------------------------------------------------
 
 
-def begin(type: str, **spec: Any) -> Begin:
-    return Begin(new_key(), TaskSpec(type, owner="alice", secrets={"KEY": "key"}, **spec))
+def begin(type: str, **spec: Any) -> LaunchRequest:
+    return LaunchRequest(new_key(), TaskSpec(type, owner="alice", secrets={"KEY": "key"}, **spec))
 
 
 async def test_a_command_gets_a_secret_only_in_its_variable(vault: Vault, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ async def of_no_program(vault: Vault, stage: Stage) -> None:
     """Start what is not there, with a secret as its PATH."""
     vault.add("key")
     spec = TaskSpec("command", owner="alice", argv=("no-such-program",), secrets={"PATH": "key"})
-    known = await vault.into(Begin(new_key(), spec))
+    known = await vault.into(LaunchRequest(new_key(), spec))
     stage.kind.start([known])
     end = await stage.end_of(known.key)
     assert end.outcome is Outcome.SPAWN_FAILED

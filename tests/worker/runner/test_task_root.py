@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from taskd.util.system import mounts, paths
-from taskd.worker.runner.task_root import task_root
+from taskd.worker.runner.task_root import choose_task_root
 
 
 def root_on(host: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(paths, "host_name", lambda: host)
     directory = home / "taskd" / host / "worker"
     directory.mkdir(parents=True, exist_ok=True)
-    return task_root(directory)
+    return choose_task_root(directory)
 
 
 def test_only_one_host_of_a_home_gets_the_common_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

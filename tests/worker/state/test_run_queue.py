@@ -18,7 +18,7 @@ def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
             room.record_duration("echo", mean_s)
         for number in range(300):
             room.add(key(number), TaskSpec("echo"))
-        begins = room.take_fitting(0)
+        begins = room.take_startable(0)
         assert len(begins) == count
         for started, _, place in begins:
             room.release(started, place)
@@ -30,9 +30,9 @@ def test_two_notify_tasks_run_beyond_the_slots() -> None:
     room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, ("command", "notify")))
     for number, type in enumerate(("command", "command", "notify", "notify", "notify")):
         room.add(key(number), TaskSpec(type))
-    running = {started: allocation for started, _, allocation in room.take_fitting(0)}
+    running = {started: allocation for started, _, allocation in room.take_startable(0)}
     assert list(running) == [key(0), key(2), key(3)]
     room.release(key(0), running[key(0)])
-    assert [started for started, _, _ in room.take_fitting(2)] == [key(1)]
+    assert [started for started, _, _ in room.take_startable(2)] == [key(1)]
     room.release(key(2), running[key(2)])
-    assert [started for started, _, _ in room.take_fitting(2)] == [key(4)]
+    assert [started for started, _, _ in room.take_startable(2)] == [key(4)]

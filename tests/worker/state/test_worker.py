@@ -7,16 +7,16 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, Outcome, Report, TaskSpec, decode_report, encode, to_thousandths
+from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, Outcome, Report, TaskSpec, decode_report, encode, to_milli_units
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import NOTHING_OFFERED
+from taskd.protocol.messages import EMPTY_OFFER
 from taskd.worker.state.reports import FINISHED_BYTES_MAX, REPORT_S
 from taskd.worker.state.run_queue import SCANNED_MAX
 from taskd.worker.state.worker import (
-    INTERRUPTED_S,
+    INTERRUPT_GRACE_S,
     INVENTORY_S,
-    RESTART_S,
-    STOP_ACKNOWLEDGED_S,
+    RESTART_TIMEOUT_S,
+    STOP_ACK_TIMEOUT_S,
     Worker,
 )
 from tests.support.core_world import info, offer
@@ -124,7 +124,7 @@ def test_only_the_leader_itself_can_start_or_end_its_leadership() -> None:
 def test_a_leader_with_a_lesser_term_is_sent_the_greater_term(bench: Bench) -> None:
     bench.worker.on_leading(1, msg.Leading(msg.Term(2, 1, 9)), NOW)
     effects = bench.settle()
-    assert of(msg.Register, effects) == [msg.Register(NOTHING_OFFERED, (), (), TERM)]
+    assert of(msg.Register, effects) == [msg.Register(EMPTY_OFFER, (), (), TERM)]
     assert bench.worker.term == TERM
 
 
@@ -549,7 +549,7 @@ def test_attempts_that_the_supervisor_kept_continue() -> None:
     bench = Bench(offer(2, gpus=1), is_registered=False)
     runs, ended, dead, fresh, with_gpu = bench.keys(5)
     outcome = msg.AttemptEnded(ended, Outcome.OK, 1.0, 2.0)
-    kept = [held(runs, resources={"gpus": to_thousandths(1)}), held(ended)]
+    kept = [held(runs, resources={"gpus": to_milli_units(1)}), held(ended)]
     bench.worker.on_journal_loaded(ev.JournalLoaded(TERM, [runs, dead], [outcome], held=kept), NOW)
     bench.worker.on_leading(1, msg.Leading(TERM), NOW)
     bench.worker.on_registered(1, msg.Registered(TERM), NOW)
@@ -559,7 +559,7 @@ def test_attempts_that_the_supervisor_kept_continue() -> None:
     assert register.held == (runs,)
     assert of(msg.Started, effects) == [msg.Started((msg.AttemptStarted(runs, NOW),))]
     assert finished(effects) == {ended: Outcome.OK, dead: Outcome.LOST}
-    assert begun(bench.run(with_gpu, resources={"gpus": to_thousandths(1)})) == []
+    assert begun(bench.run(with_gpu, resources={"gpus": to_milli_units(1)})) == []
     assert begun(bench.run(fresh)) == [fresh]
     effects = bench.progress(ended={runs: Outcome.OK})
     assert finished(effects) == {runs: Outcome.OK}
@@ -585,7 +585,7 @@ def test_a_command_that_is_requeued_at_its_time_limit_runs_again(bench: Bench) -
 
 
 def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
-    bench = Bench(msg.Offer(2, {"cpus": to_thousandths(2)}, {}, ("command", "http")))
+    bench = Bench(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
     command, call, waiting = bench.keys(3)
     bench.run(command)
     bench.run(call, type="http", grace_s=600.0)
@@ -600,7 +600,7 @@ def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
     assert not bench.worker.has_stopped
     bench.worker.on_ticked(ev.Ticked(), NOW + 30.0)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
-    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPTED_S)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPT_GRACE_S)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(call)]
     assert finished(bench.progress(ended={call: Outcome.SIGNAL})) == {call: Outcome.PREEMPTED}
     assert bench.worker.has_stopped, "although no leader has acknowledged anything"
@@ -610,7 +610,7 @@ def test_a_restart_does_not_wait_for_a_call_that_does_not_end(bench: Bench) -> N
     bench.run(*bench.keys(), type="http")
     bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks=True), NOW)
     assert not bench.worker.has_stopped
-    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + RESTART_S)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + RESTART_TIMEOUT_S)
     assert bench.worker.has_stopped
 
 
@@ -628,7 +628,7 @@ def test_a_stop_during_a_restart_is_a_stop(bench: Bench) -> None:
 
 def test_an_idle_worker_stops_at_once(bench: Bench) -> None:
     bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
-    assert bench.settle() == [fx.Send(1, msg.Offering(NOTHING_OFFERED))]
+    assert bench.settle() == [fx.Send(1, msg.Offering(EMPTY_OFFER))]
     assert bench.worker.has_stopped
     bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert bench.settle() == []
@@ -655,7 +655,7 @@ def test_a_stop_ends_running_attempts_and_gives_back_waiting_ones(bench: Bench) 
 @pytest.mark.parametrize("keeps_tasks", [False, True], ids=["stop", "restart"])
 @pytest.mark.parametrize("type", ["http", "python", "pay"])
 def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks: bool) -> None:
-    bench = Bench(msg.Offer(3, {"cpus": to_thousandths(3)}, {}, (type,)))
+    bench = Bench(msg.Offer(3, {"cpus": to_milli_units(3)}, {}, (type,)))
     good, bad, endless, waiting = bench.keys(4)
     bench.run(good, bad, endless, waiting, type=type, grace_s=600.0)
     bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks), NOW)
@@ -668,25 +668,25 @@ def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks
     assert bench.worker.next_deadline() == NOW + 30.0
     bench.worker.on_ticked(ev.Ticked(), NOW + 30.0)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(endless)]
-    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPTED_S)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPT_GRACE_S)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(endless)]
     assert not bench.worker.has_stopped
     assert finished(bench.progress(ended={endless: Outcome.SIGNAL}, now=NOW + 33.0)) == {endless: Outcome.PREEMPTED}
 
 
 def test_a_hurried_stop_skips_the_grace_period() -> None:
-    bench = Bench(msg.Offer(2, {"cpus": to_thousandths(2)}, {}, ("command", "http")))
+    bench = Bench(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
     command, call = bench.keys(2)
     bench.run(command)
     bench.run(call, type="http")
     bench.worker.on_stop_requested(ev.StopRequested(30.0), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(command)]
-    bench.worker.on_stop_hurried(ev.StopHurried("the machine was shut down"), NOW)
+    bench.worker.on_stop_hurried(ev.StopForced("the machine was shut down"), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
-    bench.worker.on_ticked(ev.Ticked(), NOW + INTERRUPTED_S)
+    bench.worker.on_ticked(ev.Ticked(), NOW + INTERRUPT_GRACE_S)
     effects = bench.settle()
     assert of(fx.Kill, effects) == [fx.Kill(call)]
-    assert of(fx.EndDelivery, effects) == [fx.EndDelivery(command, "the machine was shut down")]
+    assert of(fx.AbortDelivery, effects) == [fx.AbortDelivery(command, "the machine was shut down")]
 
 
 SENDING = msg.AttemptProgress(0.5, "sends 1 file (2GiB)", phase="sending_results")
@@ -698,7 +698,7 @@ def test_a_stop_waits_for_files_and_then_for_the_leader(bench: Bench) -> None:
     bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW, SENDING)], []), NOW)
     bench.worker.on_ticked(ev.Ticked(), NOW + 1000.0)
-    assert of(fx.EndDelivery, bench.settle(NOW + 1000.0)) == []
+    assert of(fx.AbortDelivery, bench.settle(NOW + 1000.0)) == []
     assert bench.worker.awaited_deliveries() == {key: SENDING}
     assert finished(bench.progress(ended={key: Outcome.OK}, now=NOW + 1000.0)) == {key: Outcome.OK}
     assert not bench.worker.has_stopped
@@ -712,12 +712,12 @@ def test_only_a_repeated_cancel_ends_a_delivery_that_has_begun(bench: Bench) -> 
 
     def cancel(*, is_repeated: bool) -> list[object]:
         bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated), NOW)
-        return of(fx.EndDelivery, bench.settle())
+        return of(fx.AbortDelivery, bench.settle())
 
     assert cancel(is_repeated=False) == cancel(is_repeated=True) == []
     bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW, SENDING)], []), NOW)
     assert cancel(is_repeated=False) == [], "a new leader sends the first cancel again"
-    assert cancel(is_repeated=True) == [fx.EndDelivery(key, "the task was cancelled a second time")]
+    assert cancel(is_repeated=True) == [fx.AbortDelivery(key, "the task was cancelled a second time")]
 
 
 def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
@@ -726,7 +726,7 @@ def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
     bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     bench.progress(ended={key: Outcome.OK})
     assert not bench.worker.has_stopped
-    end = NOW + 5.0 + STOP_ACKNOWLEDGED_S
+    end = NOW + 5.0 + STOP_ACK_TIMEOUT_S
     bench.worker.on_ticked(ev.Ticked(), end)
     assert bench.worker.has_stopped
     alone = Bench()
@@ -756,7 +756,7 @@ def test_a_clock_that_was_set_back_ends_nothing() -> None:
 
 
 def test_attempts_adopted_by_a_closed_worker_leave_capacity_when_it_opens() -> None:
-    bench = Bench(replace(offer(2), slots=0, closed="paused"), is_registered=False)
+    bench = Bench(replace(offer(2), slots=0, unavailable_reason="paused"), is_registered=False)
     held, new = bench.keys(2)
     bench.worker.on_journal_loaded(
         ev.JournalLoaded(TERM, [], [], held=[ev.RunningAttempt(held, TaskSpec("command"), NOW)]), NOW
@@ -776,4 +776,4 @@ def test_a_second_cancel_ends_the_grace_period_unless_it_comes_at_once(
     bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated=True), NOW + after_s)
     bench.worker.on_ticked(ev.Ticked(), NOW + 60.0)
     effects = bench.settle()
-    assert (of(fx.Kill, effects), of(fx.EndDelivery, effects)) == ([fx.Kill(key)] if kills else [], [])
+    assert (of(fx.Kill, effects), of(fx.AbortDelivery, effects)) == ([fx.Kill(key)] if kills else [], [])

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from taskd.worker.supervisor import main as supervisor
-from taskd.worker.supervisor.cgroups import CONTROLLERS, Cgroups, delegated
+from taskd.worker.supervisor.cgroups import CONTROLLERS, CgroupTree, set_up_delegated_tree
 
 ROOT_VARIABLE = "FAKE_CGROUP_ROOT"
 FILES = {
@@ -71,13 +71,13 @@ class Kernel:
         self.membership.write_text(f"12:pids:/x\n0::/{path}\n")
         return self.root / path
 
-    def delegated(self) -> Cgroups | str:
-        return delegated(self.root, self.membership)
+    def delegated(self) -> CgroupTree | str:
+        return set_up_delegated_tree(self.root, self.membership)
 
 
 def main(arguments: list[str]) -> None:
     """The program `supervisor`, with the control groups of the tree that ROOT_VARIABLE names."""
     kernel = Kernel(Path(os.environ[ROOT_VARIABLE]))
-    vars(supervisor)["delegated"] = lambda: Cgroups(kernel.root, frozenset(CONTROLLERS))
+    vars(supervisor)["delegated"] = lambda: CgroupTree(kernel.root, frozenset(CONTROLLERS))
     with kernel.installed():
         supervisor.main(arguments)

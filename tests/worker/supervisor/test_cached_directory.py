@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.util.system import linux
-from taskd.worker.supervisor.shim.cached_directory import abandoned_marks, distrust, filling, locked, try_lock
+from taskd.worker.supervisor.shim.cached_directory import abandoned_markers, filling, locked, mark_untrusted, try_lock
 
 
 def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
@@ -19,12 +19,12 @@ def test_only_a_filling_that_was_interrupted_or_has_failed_is_distrusted(
     downloads = tmp_path / "downloads"
     downloads.mkdir()
     with filling(str(downloads)):
-        assert not abandoned_marks(str(downloads))
+        assert not abandoned_markers(str(downloads))
         after_power_cut = shutil.copytree(downloads, tmp_path / "copy")  # has the same files, but no locks
-    assert abandoned_marks(str(after_power_cut))
-    assert not abandoned_marks(str(downloads))
-    distrust(str(downloads))
-    assert abandoned_marks(str(downloads))
+    assert abandoned_markers(str(after_power_cut))
+    assert not abandoned_markers(str(downloads))
+    mark_untrusted(str(downloads))
+    assert abandoned_markers(str(downloads))
 
 
 def test_a_shim_waits_until_another_has_unlocked_the_directory(tmp_path: Path) -> None:

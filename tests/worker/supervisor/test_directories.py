@@ -33,8 +33,8 @@ def nas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "mountinfo").write_text(
         f"1 0 8:32 / {tmp_path}/disk rw - ext4 /dev/sdc rw\n2 0 0:9 / {tmp_path}/auto rw shared:2 - autofs s rw\n"
     )
-    monkeypatch.setattr(mounts, "CONFIGURED", str(tmp_path / "fstab"))
-    monkeypatch.setattr(mounts, "MOUNTED", str(tmp_path / "mountinfo"))
+    monkeypatch.setattr(mounts, "FSTAB_PATH", str(tmp_path / "fstab"))
+    monkeypatch.setattr(mounts, "MOUNTINFO_PATH", str(tmp_path / "mountinfo"))
     (tmp_path / "my nas").mkdir()
     return tmp_path / "my nas"
 

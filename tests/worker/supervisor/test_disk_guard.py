@@ -23,7 +23,7 @@ class SmallDisk:
         self.scheduler_directory = str(path)
         self._path = path
         monkeypatch.setattr(disk_guard.os, "statvfs", self._status)
-        monkeypatch.setattr(disk_guard, "PAUSE_S", 0.0)
+        monkeypatch.setattr(disk_guard, "COOLDOWN_S", 0.0)
         self._guard = DiskGuard(str(path))
 
     def _status(self, _path: str) -> SimpleNamespace:
@@ -39,7 +39,7 @@ class SmallDisk:
 
     def ended(self) -> list[str]:
         directories = {name: [path] for name, path in self.directories.items()}
-        return [name for name, _ in self._guard.find(directories, self.scheduler_directory)]
+        return [name for name, _ in self._guard.find_runaway(directories, self.scheduler_directory)]
 
 
 @pytest.mark.parametrize("scheduler_directory", ["/no/scheduler", "/proc"], ids=["none", "on another disk"])

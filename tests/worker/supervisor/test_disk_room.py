@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from taskd.files.eviction import DiskState
-from taskd.files.left_files import NO_USAGE, DiskUsage
-from taskd.worker.supervisor import disk_room
-from taskd.worker.supervisor.messages import RoomMade, RoomWanted
+from taskd.files.leftover_files import NO_USAGE, DiskUsage
+from taskd.worker.supervisor import disk_space
+from taskd.worker.supervisor.messages import FreeSpaceRequest, FreeSpaceResponse
 
 MIB = 1 << 20
 FULL = DiskState(device=1, total=DiskUsage(200 * MIB), free=NO_USAGE)
@@ -20,11 +20,11 @@ def test_a_guessed_need_spares_a_quarter_of_the_other_files(
     had_mib: int, wanted_mib: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task has written 40 MiB. Other tasks have filled the rest of the room that it had at its start."""
-    monkeypatch.setattr(disk_room, "measure_disk", lambda path: FULL)
-    requests: list[RoomWanted] = []
-    room = disk_room.DiskRoom(Mock(), "tasks", "cache", requests.append)
-    room.on_answer(RoomMade(call=0, removable=FULL.total))
-    assert room.make_room_for_retry("ann", DiskUsage(had_mib * MIB), FULL, since=0.0, own=DiskUsage(40 * MIB))
+    monkeypatch.setattr(disk_space, "measure_disk", lambda path: FULL)
+    requests: list[FreeSpaceRequest] = []
+    room = disk_space.DiskSpaceMonitor(Mock(), "tasks", "cache", requests.append)
+    room.on_response(FreeSpaceResponse(call=0, removable=FULL.total))
+    assert room.free_space_for_retry("ann", DiskUsage(had_mib * MIB), FULL, since=0.0, task_usage=DiskUsage(40 * MIB))
     assert [request.need.size_bytes // MIB for request in requests] == wanted_mib
 
 
@@ -39,10 +39,10 @@ def test_disk_pressure_ends_well_above_its_limit(
     total_mib: int, free_mib: list[int], has_pressure: list[bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disks = (DiskState(1, DiskUsage(total_mib * MIB), DiskUsage(mib * MIB)) for mib in [total_mib, *free_mib])
-    monkeypatch.setattr(disk_room, "measure_disk", lambda path: next(disks))
-    room = disk_room.DiskRoom(Mock(), "tasks", "cache", Mock())
+    monkeypatch.setattr(disk_space, "measure_disk", lambda path: next(disks))
+    room = disk_space.DiskSpaceMonitor(Mock(), "tasks", "cache", Mock())
     for expected in has_pressure:
-        room.on_answer(RoomMade(call=0, removable=NO_USAGE))
+        room.on_response(FreeSpaceResponse(call=0, removable=NO_USAGE))
         assert room.has_pressure == expected
 
 
@@ -50,7 +50,7 @@ def test_disk_pressure_ends_well_above_its_limit(
 def test_there_is_no_disk_pressure_while_eviction_can_help(
     removable_mib: int, has_pressure: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_room, "measure_disk", lambda path: FULL)
-    room = disk_room.DiskRoom(Mock(), "tasks", "cache", Mock())
-    room.on_answer(RoomMade(call=0, removable=DiskUsage(removable_mib * MIB)))
+    monkeypatch.setattr(disk_space, "measure_disk", lambda path: FULL)
+    room = disk_space.DiskSpaceMonitor(Mock(), "tasks", "cache", Mock())
+    room.on_response(FreeSpaceResponse(call=0, removable=DiskUsage(removable_mib * MIB)))
     assert room.has_pressure == has_pressure

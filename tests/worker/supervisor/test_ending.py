@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from tests.support.gate import NOT_APPLICABLE
@@ -151,7 +151,7 @@ async def test_an_orphan_that_ends_by_itself_is_reaped(stage: Stage) -> None:
 
 async def test_attempt_ended_before_its_process_began(stage: Stage) -> None:
     keys = [new_key() for _ in range(40)]
-    stage.kind.start([Begin(key, TaskSpec("command", argv=("sleep", "1000"))) for key in keys])
+    stage.kind.start([LaunchRequest(key, TaskSpec("command", argv=("sleep", "1000"))) for key in keys])
     stage.kind.terminate(keys[38])
     stage.kind.kill(keys[39])
     assert (await stage.end_of(keys[38])).report.signal == signal.SIGTERM

@@ -13,10 +13,10 @@ import pytest
 
 from taskd.files.directory_query import DirectoryId
 from taskd.files.eviction import Rank
-from taskd.files.left_files import RECORD, DiskUsage, KnownFiles, survey
+from taskd.files.leftover_files import KNOWN_FILES_RECORD, DiskUsage, KnownFiles, survey
 from taskd.files.staging import Staging
 from taskd.worker.supervisor.messages import TaskNeeds
-from taskd.worker.supervisor.private_directories import PrivateDirectories, name_of
+from taskd.worker.supervisor.scratch_directories import ScratchDirectories, scratch_name
 from taskd.worker.supervisor.users import TaskIdentity
 from taskd.worker.supervisor.workdirs import Workdirs
 
@@ -41,25 +41,25 @@ def test_the_end_of_a_command_opens_its_directories_to_their_owner_only(tmp_path
     (hidden / "file").write_text("1")
     hidden.chmod(0)
     tmp_path.chmod(0o777)
-    assert survey(str(tmp_path), KnownFiles(), has_ended=True).left == {"hidden/file": 1}
+    assert survey(str(tmp_path), KnownFiles(), has_exited=True).leftover == {"hidden/file": 1}
     assert [path.stat().st_mode & 0o777 for path in (tmp_path, hidden)] == [0o700, 0o500]
 
 
 def test_a_huge_record_is_not_read(tmp_path: Path) -> None:
-    with open(tmp_path / RECORD, "wb") as sparse:
+    with open(tmp_path / KNOWN_FILES_RECORD, "wb") as sparse:
         sparse.truncate(1 << 40)
     assert KnownFiles.load(str(tmp_path)) == KnownFiles()
 
 
-def directories_in(parent: Path) -> PrivateDirectories:
+def directories_in(parent: Path) -> ScratchDirectories:
     no_helpers = cast(Any, None)  # Empty directories need none.
-    return PrivateDirectories(no_helpers, Workdirs(no_helpers, f"{parent}/tasks"), f"{parent}/tasks")
+    return ScratchDirectories(no_helpers, Workdirs(no_helpers, f"{parent}/tasks"), f"{parent}/tasks")
 
 
-def keep(directories: PrivateDirectories, fence: str, *, is_unsaved: bool = False) -> str:
-    name = name_of(DirectoryId("ann", "scheduler", fence))
-    directories.make(name, TaskIdentity.own())
-    directories.keep(name, DiskUsage(5, 1), 1.0, is_unsaved=is_unsaved)
+def keep(directories: ScratchDirectories, fence: str, *, is_unsaved: bool = False) -> str:
+    name = scratch_name(DirectoryId("ann", "scheduler", fence))
+    directories.create(name, TaskIdentity.current())
+    directories.retain(name, DiskUsage(5, 1), 1.0, is_unsaved=is_unsaved)
     return name
 
 
@@ -67,9 +67,9 @@ def test_a_new_supervisor_knows_the_sizes_and_ranks(tmp_path: Path) -> None:
     first = directories_in(tmp_path)
     keep(first, "1")
     keep(first, "2", is_unsaved=True)
-    first.save()
-    assert [item.rank for item in first.items()] == [Rank.RESULT, Rank.UNSAVED]
-    assert set(directories_in(tmp_path).items()) == set(first.items())
+    first.save_index()
+    assert [item.rank for item in first.list_items()] == [Rank.RESULT, Rank.UNSAVED]
+    assert set(directories_in(tmp_path).list_items()) == set(first.list_items())
 
 
 def test_the_directory_that_an_assigned_task_needs_is_in_use(tmp_path: Path) -> None:
@@ -77,26 +77,26 @@ def test_the_directory_that_an_assigned_task_needs_is_in_use(tmp_path: Path) -> 
     keep(directories, "1")
     keep(directories, "2")
     needs = [TaskNeeds("ann", "scheduler", "1", ()), TaskNeeds("bob", "scheduler", "2", ())]
-    assert [item.is_in_use for item in directories.items(needs)] == [True, False]
+    assert [item.is_in_use for item in directories.list_items(needs)] == [True, False]
 
 
 def test_a_protected_directory_survives_an_earlier_listing_and_a_restart(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     name = keep(directories, "1")
-    directories.save()
-    listed = directories.items()
+    directories.save_index()
+    listed = directories.list_items()
     directories.protect(name)
     directories.evict(listed)
-    directories.save()
-    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+    directories.save_index()
+    assert [item.rank for item in directories_in(tmp_path).list_items()] == [Rank.UNSAVED]
 
 
 def test_a_directory_that_was_used_after_the_listing_stays(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     idle, entered, changed = (keep(directories, fence) for fence in "123")
-    listed = directories.items()
+    listed = directories.list_items()
     directories.acquire(entered)
-    directories.keep(changed, DiskUsage(), 1.0)
+    directories.retain(changed, DiskUsage(), 1.0)
     directories.evict(listed)
     assert [directories.state(name) for name in (idle, entered, changed)] == ["gone", "in_use", "kept"]
 
@@ -107,7 +107,7 @@ def test_an_unknown_directory_counts_as_unsaved(tmp_path: Path, has_other_format
     if has_other_format:
         index = {"clock_s": 9.0, "kept": {name: ["ann", [5, 1], 1.0, 9.0, True]}}
         (tmp_path / "tasks.index").write_bytes(msgspec.msgpack.encode(index))
-    assert [item.rank for item in directories_in(tmp_path).items()] == [Rank.UNSAVED]
+    assert [item.rank for item in directories_in(tmp_path).list_items()] == [Rank.UNSAVED]
 
 
 STOPS_FIRST_HELPER = """

@@ -20,9 +20,9 @@ def test_no_process_starts_after_its_lease_has_ended() -> None:
         os.chmod(directory, 0o755)
         leases = Leases(directory)
         lease = Lease("bert", "scheduler")
-        leases.lend("pooled", NOBODY, NOBODY, lease)
+        leases.grant("pooled", NOBODY, NOBODY, lease)
         user = TaskIdentity("pooled", NOBODY, NOBODY, (), "/", "/bin/sh", (leases, lease))
         subprocess.run(["true"], preexec_fn=lambda: user.become(10_000), check=True)
-        leases.end("pooled")
+        leases.revoke("pooled")
         with pytest.raises(subprocess.SubprocessError):
             subprocess.run(["true"], preexec_fn=lambda: user.become(10_000), check=True)

@@ -13,8 +13,8 @@ import pytest
 
 from taskd.core.tasks.spec import Outcome
 from taskd.util.system import subprograms
-from taskd.worker.runner.start_message import limits
-from taskd.worker.supervisor.cgroups import Cgroups, delegated
+from taskd.worker.runner.start_message import process_limits
+from taskd.worker.supervisor.cgroups import CgroupTree, set_up_delegated_tree
 from taskd.worker.supervisor.messages import CommandLine, ProcessLimits
 from taskd.worker.supervisor.shim.command import NotStarted, start_process
 from tests.support.stage import Stage
@@ -39,14 +39,16 @@ def _mark(path: Path) -> None:
 
 
 def test_limits_follow_from_what_a_task_asks_for() -> None:
-    assert limits({"memory": (256 << 20) * 1000, "cpus": 1500, "pids": 20_000}) == ProcessLimits(256 << 20, 1.5, 20)
-    assert limits({"cpus": 500}) == ProcessLimits(cpus=0.5)
-    assert limits({"gpus": 1000, "cpus": 0}) is None
+    assert process_limits({"memory": (256 << 20) * 1000, "cpus": 1500, "pids": 20_000}) == ProcessLimits(
+        256 << 20, 1.5, 20
+    )
+    assert process_limits({"cpus": 500}) == ProcessLimits(cpus=0.5)
+    assert process_limits({"gpus": 1000, "cpus": 0}) is None
 
 
 def test_the_root_cgroup_of_a_container_is_used(kernel: Kernel) -> None:
     cgroups = kernel.delegated()
-    assert isinstance(cgroups, Cgroups)
+    assert isinstance(cgroups, CgroupTree)
     assert cgroups.controllers == {"cpu", "memory", "pids"}
     assert (kernel.root / "daemon" / "cgroup.procs").read_text() == str(os.getpid())
     assert (kernel.root / "cgroup.subtree_control").read_text() == "+cpu +memory +pids"
@@ -58,7 +60,7 @@ def test_a_delegated_unit_is_used_and_cleared(kernel: Kernel) -> None:
     _mark(unit)
     os.makedirs(unit / "tasks/attempt-old")
     cgroups = kernel.delegated()
-    assert isinstance(cgroups, Cgroups)
+    assert isinstance(cgroups, CgroupTree)
     assert cgroups.path == unit / "tasks"
     cgroups.clear()
     assert kernel.last("attempt-old", "cgroup.kill") == "1"
@@ -69,7 +71,7 @@ def test_a_restarted_daemon_finds_its_unit(kernel: Kernel) -> None:
     _mark(unit)
     kernel.group("system.slice/taskd.service/daemon")
     cgroups = kernel.delegated()
-    assert isinstance(cgroups, Cgroups)
+    assert isinstance(cgroups, CgroupTree)
     assert cgroups.path == unit / "tasks"
 
 
@@ -86,23 +88,23 @@ def test_cgroups_that_are_not_delegated_are_left_alone(kernel: Kernel, tmp_path:
     assert "no cgroup v2" in str(kernel.delegated())
     kernel.membership.write_text("12:pids:/x\n")
     assert "no cgroup v2" in str(kernel.delegated())
-    assert "no cgroups" in str(delegated(kernel.root, tmp_path / "none"))
+    assert "no cgroups" in str(set_up_delegated_tree(kernel.root, tmp_path / "none"))
     assert not set(kernel.root.rglob("*")) - set(before)
 
 
 def test_the_name_of_a_group_cannot_lead_anywhere_else(tmp_path: Path) -> None:
-    groups = Cgroups(tmp_path, frozenset())
-    groups.make("a", ProcessLimits(), cpus_are_shared=False)
+    groups = CgroupTree(tmp_path, frozenset())
+    groups.create_for_attempt("a", ProcessLimits(), cpus_are_shared=False)
     with pytest.raises(OSError, match="cannot be the name"):
-        groups.make("a/../elsewhere", ProcessLimits(), cpus_are_shared=False)
+        groups.create_for_attempt("a/../elsewhere", ProcessLimits(), cpus_are_shared=False)
 
 
 def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None:
     cgroups = kernel.delegated()
-    assert isinstance(cgroups, Cgroups)
-    strict = cgroups.make("x", ProcessLimits(cpus=0.001), cpus_are_shared=False)
+    assert isinstance(cgroups, CgroupTree)
+    strict = cgroups.create_for_attempt("x", ProcessLimits(cpus=0.001), cpus_are_shared=False)
     assert (strict.path / "cpu.max").read_text() == "1000 100000", "the least that the kernel takes"
-    shared = cgroups.make("y", ProcessLimits(cpus=0.001), cpus_are_shared=True)
+    shared = cgroups.create_for_attempt("y", ProcessLimits(cpus=0.001), cpus_are_shared=True)
     assert (shared.path / "cpu.weight").read_text() == "1"
     assert (shared.path / "cpu.max").read_text() == "max 100000\n"
 

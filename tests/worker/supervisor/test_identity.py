@@ -78,7 +78,7 @@ def test_two_names_of_one_id_are_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 @pytest.mark.parametrize("name", ["root", "no-such-user"])
 def test_a_task_user_is_neither_root_nor_unknown(name: str) -> None:
     with pytest.raises(ConfigError, match=f"tasks cannot run as '{name}'"):
-        TaskIdentity.named(name)
+        TaskIdentity.from_name(name)
 
 
 def test_many_questions_about_one_user_are_one_process(
@@ -86,8 +86,8 @@ def test_many_questions_about_one_user_are_one_process(
 ) -> None:
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
-    assert ask(loop, members, "nobody", 3) == [TaskIdentity.named("nobody")] * 3
-    assert ask(loop, members, "nobody") == [TaskIdentity.named("nobody")]
+    assert ask(loop, members, "nobody", 3) == [TaskIdentity.from_name("nobody")] * 3
+    assert ask(loop, members, "nobody") == [TaskIdentity.from_name("nobody")]
     assert len(forks) == 1
     assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, in the range for system accounts"]
 
@@ -96,7 +96,7 @@ def test_a_user_database_that_does_not_answer_blocks_no_other_task(
     loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(user_lookup, "check_submitter", lambda *_: signal.pause())
-    monkeypatch.setattr(user_lookup, "ANSWER_S_MAX", 0)
+    monkeypatch.setattr(user_lookup, "LOOKUP_S_MAX", 0)
     children, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: children.append(fork()) or children[0])
     assert ask(loop, members, "nobody", 2) == ["this machine did not find the user within 0 s"] * 2

@@ -15,20 +15,20 @@ import pytest
 
 from taskd.util.system.user_pool import NAMES, Lease, Leases
 from taskd.worker.supervisor.children import ChildProcesses
-from taskd.worker.supervisor.largest_home import LargestHome
+from taskd.worker.supervisor.largest_home import LargestHomeCheck
 
 
 class Helpers:
     """Runs a helper in this process, and reports its end when the test says so."""
 
-    def ask_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
+    def query_helper(self, work: Callable[[], bytes], time_max_s: float, on_answer: Callable[[bytes], None]) -> None:
         self.end = partial(on_answer, work())
 
 
 def test_the_largest_home_is_named_while_the_disk_is_short(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leases = Leases(str(tmp_path / "users"))
     for user, owner, size_mib in zip(NAMES, ("alice", "bob", "carol"), (1, 17, 0), strict=False):
-        leases.lend(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))
+        leases.grant(user, os.getuid(), os.getgid(), Lease(owner, "scheduler"))
         cache = Path(leases.home_of(user), ".cache")
         cache.mkdir()
         (cache / "model").write_bytes(os.urandom(size_mib << 20))
@@ -36,7 +36,7 @@ def test_the_largest_home_is_named_while_the_disk_is_short(tmp_path: Path, monke
     usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     helpers = Helpers()
-    check = LargestHome(cast("ChildProcesses", helpers), leases)
+    check = LargestHomeCheck(cast("ChildProcesses", helpers), leases)
     assert check.problems() == []
     helpers.end()
     (problem,) = check.problems()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.worker.supervisor.shim.memory_meter import MemoryMeter, SteadySize
+from taskd.worker.supervisor.shim.memory_meter import MemoryMeter, SteadyMemoryAverage
 from tests.support.stage import Stage
 
 MIB = 1 << 20
@@ -69,7 +69,7 @@ else:
     ],
 )
 def test_growth_is_what_exceeds_the_steady_size(sizes: Sequence[int], growth: int) -> None:
-    steady = SteadySize()
+    steady = SteadyMemoryAverage()
     for age_s, size in enumerate(sizes, 1):
         steady.add(size, age_s)
     assert sizes[-1] - steady.size_bytes == pytest.approx(growth, abs=2)
@@ -81,4 +81,4 @@ def test_only_a_large_command_is_taken_for_the_kernels_victim(
 ) -> None:
     counts = iter((7, 7 + kills))
     monkeypatch.setattr(MemoryMeter, "_count_kills", lambda _: next(counts))
-    assert MemoryMeter("").was_killed(size_mib * MIB, has_failed=True, has_ended_by_kill=True) is verdict
+    assert MemoryMeter("").was_oom_killed(size_mib * MIB, has_failed=True, has_died_of_sigkill=True) is verdict

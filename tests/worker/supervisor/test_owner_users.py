@@ -48,7 +48,7 @@ def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:
     lent = [name_for(users, "ana"), name_for(users, "ana", "worker"), name_for(users, "ben")]
     assert lent == list(NAMES[:3])
     assert name_for(OwnerUsers(leases, ()), "ben") == NAMES[2], "also for the next supervisor"
-    leases.end(NAMES[0])
+    leases.revoke(NAMES[0])
     assert name_for(users, "chen") == NAMES[3], "its home is still there"
     shutil.rmtree(leases.directory_of(NAMES[0]))
     assert [name_for(users, "dora"), name_for(users, "ana")] == [NAMES[0], NAMES[4]]
@@ -65,6 +65,6 @@ def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
 def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_pool, "Leases", lambda: leases)
     name = name_for(OwnerUsers(leases, ()), "root", "worker")
-    assert unix_auth._owner_of(name) == Caller("root", is_admin=False, origin="worker", is_task=True)
+    assert unix_auth._caller_for_pool_user(name) == Caller("root", is_admin=False, origin="worker", is_task=True)
     with pytest.raises(Forbidden):
-        unix_auth._owner_of(NAMES[1])
+        unix_auth._caller_for_pool_user(NAMES[1])

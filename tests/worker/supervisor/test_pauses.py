@@ -22,9 +22,9 @@ from taskd.errors import TaskdError
 from taskd.files.staging import FileTransfer
 from taskd.util.system import linux
 from taskd.worker.supervisor import process_tree
-from taskd.worker.supervisor.cgroups import Group
-from taskd.worker.supervisor.shim import copier, pause
-from taskd.worker.supervisor.shim.pause import GroupFreezer, Pauses, SignalFreezer
+from taskd.worker.supervisor.cgroups import Cgroup
+from taskd.worker.supervisor.shim import pause, snapshotter
+from taskd.worker.supervisor.shim.pause import CgroupFreezer, PauseController, SignalFreezer
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from tests.support import writers
 from tests.support.cluster import eventually
@@ -34,10 +34,10 @@ from tests.support.copies import CopiedTop, DirectoryStore, content_of_tree, new
 class Shim:
     """Runs a test in a process of its own, which may pause all its descendants."""
 
-    def __init__(self, group: Group | None) -> None:
+    def __init__(self, group: Cgroup | None) -> None:
         self._group = group
 
-    def run(self, test: Callable[[Pauses], None]) -> None:
+    def run(self, test: Callable[[PauseController], None]) -> None:
         process = multiprocessing.get_context("fork").Process(target=self._run, args=(test,))
         process.start()
         process.join()
@@ -47,12 +47,16 @@ class Shim:
         joining = () if self._group is None else ("sh", "-c", 'echo 0 >"$0/cgroup.procs"; exec "$@"', self._group.path)
         return subprocess.Popen([*joining, *argv], stdout=subprocess.PIPE, process_group=0, **options)
 
-    def _run(self, test: Callable[[Pauses], None]) -> None:
+    def _run(self, test: Callable[[PauseController], None]) -> None:
         os.setsid()
         linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
         group = self._group
         try:
-            test(Pauses(GroupFreezer(group.open_freezer() or -1, str(group.path)) if group else SignalFreezer()))
+            test(
+                PauseController(
+                    CgroupFreezer(group.open_freezer() or -1, str(group.path)) if group else SignalFreezer()
+                )
+            )
         finally:
             with suppress(ChildProcessError):
                 while True:
@@ -66,14 +70,14 @@ def shim(request: pytest.FixtureRequest) -> Iterator[Shim]:
         yield Shim(None)
         return
     with new_control_group() as path:
-        yield Shim(Group(path))
+        yield Shim(Cgroup(path))
 
 
 @pytest.mark.parametrize(
     ("seed", "copies"), [(0, 15), *(pytest.param(seed, 100, marks=pytest.mark.slow) for seed in range(1, 6))]
 )
 def test_each_copy_is_a_state_that_the_directory_had(shim: Shim, tmp_path: Path, seed: int, copies: int) -> None:
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         store = DirectoryStore(tmp_path / "store")
         top = CopiedTop(Path(home), store)
         top.begin()
@@ -81,7 +85,7 @@ def test_each_copy_is_a_state_that_the_directory_had(shim: Shim, tmp_path: Path,
         assert program.stdout is not None
         assert program.stdout.readline()
         for _ in range(copies):
-            top.chunks.review_packs(store)
+            top.chunks.discard_stale_packs(store)
             top.capture.read_ahead(store)
             with pauses.paused():
                 expected = content_of_tree(top.top)
@@ -117,7 +121,7 @@ def test_programs_do_not_notice_pauses(shim: Shim, argv: tuple[str, ...]) -> Non
     if not shutil.which(argv[0]):
         pytest.skip(f"needs {argv[0]}")
 
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         by_hand = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT).communicate()
         program = shim.start(*argv, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
         while program.poll() is None:
@@ -142,7 +146,7 @@ def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, ar
     shim = Shim(None)
     (tmp_path / "job").write_text("touch started; read line; echo got $line")
 
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         program = shim.start(*argv, stdin=subprocess.PIPE, cwd=tmp_path)
         eventually((tmp_path / "started").exists)
         with pytest.raises(TaskdError, match=f"`{argv[0]}` cannot be paused"), pauses.paused():
@@ -153,19 +157,19 @@ def test_no_stop_is_sent_below_a_program_that_would_act_on_it(tmp_path: Path, ar
 
 
 def test_a_process_that_its_user_has_stopped_stays_so(shim: Shim) -> None:
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "kill -STOP $$")
         os.waitpid(program.pid, os.WUNTRACED)
         with pauses.paused():
             pass
-        eventually(lambda: process_tree.stands_still(program.pid))
+        eventually(lambda: process_tree.is_stopped(program.pid))
         assert program.poll() is None
 
     shim.run(test)
 
 
 def test_a_pause_that_is_overdue_ends_and_does_not_count(shim: Shim) -> None:
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         program = shim.start("sh", "-c", "echo; cat", stdin=subprocess.PIPE)
         assert program.stdout is not None
         program.stdout.readline()
@@ -173,7 +177,7 @@ def test_a_pause_that_is_overdue_ends_and_does_not_count(shim: Shim) -> None:
 
         def hang_in_pause() -> None:
             with pauses.paused():
-                pauses.end_if_overdue()
+                pauses.unpause_if_overdue()
                 assert program.communicate(b"alive")[0] == b"alive"
 
         with pytest.raises(TaskdError, match="one-minute pause"):
@@ -208,18 +212,25 @@ for step in itertools.count():
 def test_copies_rarely_fall_into_a_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     shim = Shim(None)
     store = DirectoryStore(tmp_path / "store")
-    monkeypatch.setattr(copier, "CopyUpload", lambda *_: store)
-    for name, value in {"COPY_S": 0.13, "LOOK_S": 0.05, "COPY_SHARE": 1.0, "LOOK_SHARE": 1.0}.items():
-        monkeypatch.setattr(copier, name, value)
+    monkeypatch.setattr(snapshotter, "SnapshotUpload", lambda *_: store)
+    for name, value in {
+        "SNAPSHOT_INTERVAL_S": 0.13,
+        "SAMPLE_INTERVAL_S": 0.05,
+        "SNAPSHOT_SHARE": 1.0,
+        "SAMPLE_SHARE": 1.0,
+    }.items():
+        monkeypatch.setattr(snapshotter, name, value)
 
-    def test(pauses: Pauses) -> None:
+    def test(pauses: PauseController) -> None:
         top = CopiedTop(tmp_path / "first", store)
         top.begin()
         program = shim.start(sys.executable, "-c", SAVER, way, cwd=top.work)
         assert program.stdout is not None
         program.stdout.readline()
         transfer = FileTransfer("", "", resume=ResumePlan("", "beginning", ""))
-        copying = copier.Copier(AttemptDirectory(str(tmp_path), str(top.top)), transfer, top.index, {}, pauses, bytes)
+        copying = snapshotter.Snapshotter(
+            AttemptDirectory(str(tmp_path), str(top.top)), transfer, top.index, {}, pauses, bytes
+        )
         copying.start()
         copying.on_command_started()
         indexes = {}

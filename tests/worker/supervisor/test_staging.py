@@ -19,10 +19,10 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin, EndDelivery
+from taskd.core.effects import AbortDelivery, LaunchRequest
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskSpec
 from taskd.files.archive import HashingWriter, decompress
-from taskd.files.keys import rights_of
+from taskd.files.keys import verify_task_key
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.workdirs import remove_contents
@@ -58,7 +58,7 @@ class Handler(BaseHTTPRequestHandler):
     server: FakeFiles
 
     def do_PUT(self) -> None:
-        assert rights_of(KEY, self.headers["Authorization"].removeprefix("Bearer ")) is not None
+        assert verify_task_key(KEY, self.headers["Authorization"].removeprefix("Bearer ")) is not None
         self.server.requests += 1
         status = self.server.refusals.pop(0) if self.server.refusals else 200
         answer = b""
@@ -86,10 +86,10 @@ class FilesStage(Stage):
         self._files = files
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
-        begin = Begin(new_key(), TaskSpec(type="command", argv=argv, **spec))
+        begin = LaunchRequest(new_key(), TaskSpec(type="command", argv=argv, **spec))
         with ExitStack() as stack:
             stored = []
-            for name in spec["files"].needed:
+            for name in spec["files"].required_archives:
                 file = stack.enter_context(tempfile.TemporaryFile(buffering=0))
                 file.write(self._files.archives[name])
                 file.seek(0)
@@ -240,7 +240,7 @@ async def test_a_delivery_that_is_ended_names_its_files(stage, files):
     files.refusals = [503] * 100
     key = stage.start(shell=f"{LARGE}; cp result result2", files=FilesSpec(fetch=("result*",)))
     assert await stage.progress_of(key) == "waits to send 2 files (19.5KiB): because of 503"
-    stage.kind.end_delivery(EndDelivery(key, "somebody is in a hurry"))
+    stage.kind.end_delivery(AbortDelivery(key, "somebody is in a hurry"))
     end = await stage.end_of(key)
     assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
     (warning,) = end.report.warnings

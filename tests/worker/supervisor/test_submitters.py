@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, SubmitDir, TaskSpec
 from taskd.errors import ConfigError
 from taskd.version import VERSION
@@ -21,10 +21,10 @@ from taskd.worker.runner.base import PATH_DEFAULT, WorkerContext, base_environme
 from taskd.worker.runner.commands import CommandRunner
 from taskd.worker.runner.python import PythonRunner
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.disk_room import DiskRoom
+from taskd.worker.supervisor.disk_space import DiskSpaceMonitor
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.worker.supervisor.messages import Configure, Connect, ProcessEnded, StartProcess
+from taskd.worker.supervisor.messages import Configure, Connect, ProcessExited, StartProcess
 from taskd.worker.supervisor.supervised import SupervisedProcess
 from tests.support.function_tasks import work
 from tests.support.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
@@ -74,7 +74,7 @@ async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
     kind = PythonRunner(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
     params = {"work": work("print(__import__('os').getuid())")}
     for owner, told in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
-        begin = Begin(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
+        begin = LaunchRequest(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
         kind.start([begin])
         end = await lab.end_of(begin.key)
         assert (end.stdout.strip() or end.error.type) == told
@@ -86,7 +86,11 @@ async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabSt
     closed = lab.place.directory / "closed"
     closed.mkdir(0o700)
     own = place(lab.place.directory)["submit_dir"]
-    others = own._replace(inode=own.inode + 1), own._replace(path="/nowhere"), own._replace(path="\0")
+    others = (
+        own._replace(inode=own.inode + 1),
+        own._replace(path="/nowhere"),
+        own._replace(path="\0"),
+    )
     for there in (*others, place(closed)["submit_dir"]):
         end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there)
         assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
@@ -145,12 +149,12 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
 def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start() -> None:
     """With a real supervisor, the lookup can be quicker than the next message."""
     unused = Mock()
-    ends: list[ProcessEnded] = []
+    ends: list[ProcessExited] = []
     start = StartProcess("attempt", b"", is_command=True, user=USER)
-    room = DiskRoom(unused, "/", "/", unused)
+    room = DiskSpaceMonitor(unused, "/", "/", unused)
     process = SupervisedProcess(start, [], unused, unused, room, unused, lambda _, end: ends.append(end))
     process.terminate()
-    process.begin(unused, None, unused)
+    process.launch(unused, None, unused)
     assert [(end.outcome, end.started_utc) for end in ends] == [(Outcome.PREEMPTED, 0)]
     assert unused.mock_calls == []
 
@@ -165,4 +169,4 @@ async def test_a_worker_of_one_user_starts_only_that_users_commands_there(tmp_pa
     assert (mine.stdout.strip(), mine.report.missed_submit_dir) == (str(tmp_path), False)
     assert (other.stdout.strip() != str(tmp_path), other.report.missed_submit_dir) == (True, True)
     assert (mine.report.warnings, other.report.warnings) == ((), ())
-    assert (wrote.report.left.count, wrote.report.left.is_notable) == (1, True)
+    assert (wrote.report.leftover.count, wrote.report.leftover.is_significant) == (1, True)

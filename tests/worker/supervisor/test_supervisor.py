@@ -78,7 +78,7 @@ async def test_an_unjournaled_outcome_is_reported_again(directory: Path) -> None
     for _ in range(2):
         async with Stage(directory, worker=worker) as stage:
             stage.keeps_tasks = True
-            stage.kind.written_down = lambda attempts: None  # type: ignore[method-assign]
+            stage.kind.on_journaled = lambda attempts: None  # type: ignore[method-assign]
             key = stage.held[0].key if stage.held else stage.start(shell="echo once; exit 3")
             assert (await stage.end_of(key)).report.exit_code == 3
     async with Stage(directory, worker=worker) as stage:
@@ -122,7 +122,7 @@ async def test_a_kill_that_was_on_its_way_when_the_connection_broke_is_sent_agai
         client = stage.supervisor
         with monkeypatch.context() as patch:
             patch.setattr(client, "_send", lambda *_: None)
-            client.kill(next(iter(client._owners)))
+            client.kill(next(iter(client._listeners)))
         client._disconnect()
         client._on_connection_lost("broken")
         assert (await stage.end_of(key)).report.signal == signal.SIGKILL

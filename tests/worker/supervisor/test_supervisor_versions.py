@@ -13,7 +13,7 @@ from msgspec.inspect import Field, Type, type_info
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome
 from taskd.worker.runner import supervisor_client
-from taskd.worker.runner.supervisor_client import FROM_BEFORE_UPGRADE
+from taskd.worker.runner.supervisor_client import OUTDATED_SUPERVISOR_REASON
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.stage import Stage, until
@@ -30,10 +30,10 @@ FIELDS = {
     msg.TerminateProcess: "name",
     msg.KillProcess: "name",
     msg.Forget: "names",
-    msg.Welcome: "version pid user no_groups_because held killed submitters protocol code_directory",
+    msg.Welcome: "version pid user no_cgroups_reason held killed submitters protocol code_directory",
     msg.HeldProcess: "name note started_utc",
-    msg.ProcessBegan: "name started_utc progress copies memory_bytes",
-    msg.ProcessEnded: "name outcome started_utc ended_utc report",
+    msg.ProcessStarted: "name started_utc progress copies memory_bytes",
+    msg.ProcessExited: "name outcome started_utc ended_utc report",
     msg.News: "began ended",
 }
 
@@ -84,7 +84,7 @@ async def test_a_supervisor_with_another_protocol_finishes_its_tasks_and_is_repl
     with monkeypatch.context() as upgraded:
         upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
         stage = await Stage(directory, worker="a" * 32).__aenter__()
-        assert (await stage.run("true")).error == ErrorInfo(MACHINE_ERROR, FROM_BEFORE_UPGRADE)
+        assert (await stage.run("true")).error == ErrorInfo(MACHINE_ERROR, OUTDATED_SUPERVISOR_REASON)
         assert stage.supervisor.problem() is not None
         (directory / "go").touch()
         assert (await stage.end_of(key)).stdout == "done\n"
@@ -106,8 +106,8 @@ async def test_a_supervisor_with_another_protocol_is_asked_again_if_it_has_not_l
     with monkeypatch.context() as upgraded:
         upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
         upgraded.setattr(msg, "Leave", lambda: next(requests))
-        upgraded.setattr(supervisor_client, "LEAVE_S_MAX", 0.1)
-        upgraded.setattr(supervisor_client, "DISMISS_AGAIN_S", 3.0)
+        upgraded.setattr(supervisor_client, "EXIT_S_MAX", 0.1)
+        upgraded.setattr(supervisor_client, "DISMISS_RETRY_S", 3.0)
         stage = await Stage(directory, worker="a" * 32).__aenter__()
         try:
             (directory / "go").touch()

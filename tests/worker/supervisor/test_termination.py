@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import FilesSpec, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from tests.support.stage import End, Stage, new_key
@@ -40,7 +40,7 @@ async def started(stage: Stage, script: str, **fields: Any) -> AttemptKey:
     key = new_key()
     files = FilesSpec(fetch=("ckpt",))
     spec = TaskSpec("command", shell=script, env=VARIABLES, files=files, grace_s=1000, **fields)
-    stage.kind.start_with_files(Begin(key, spec), [])
+    stage.kind.start_with_files(LaunchRequest(key, spec), [])
     follower = stage.follow(key)
     assert await follower.line() == "ready"
     await follower.close()

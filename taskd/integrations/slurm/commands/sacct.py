@@ -13,7 +13,7 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import columns, jobs, values
 from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.jobs import Job, JobFilter
-from taskd.integrations.slurm.parser import Command, GivenOptions, HelpRequested, Option, flag, text_option
+from taskd.integrations.slurm.parser import Command, HelpRequested, Option, OptionValues, flag, text_option
 from taskd.integrations.slurm.table import printable
 
 DEFAULT_FORMAT = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode"
@@ -98,12 +98,12 @@ PARTITION = jobs.list_option("partition", "r", "partitions")
 NODELIST = jobs.hosts_option("N")
 ALLUSERS = flag("allusers", "a", help="Show the jobs of all users.")
 STARTTIME = Option(
-    "starttime", "S", read=values.past_instant_utc, value="TIME", help="Omit jobs that finished before this time."
+    "starttime", "S", read=values.parse_past_time_utc, value="TIME", help="Omit jobs that finished before this time."
 )
 ENDTIME = Option(
     "endtime",
     "E",
-    read=values.past_instant_utc,
+    read=values.parse_past_time_utc,
     value="TIME",
     help="Omit jobs submitted after this time.",
 )
@@ -112,7 +112,7 @@ FORMAT = text_option(
     "o",
     value="NAMES",
     aliases=["fields"],
-    adds_up=True,
+    accumulates=True,
     variable="SACCT_FORMAT",
     help="Columns to show, each with an optional width: JobID,JobName%30,State.",
 )
@@ -132,8 +132,8 @@ COMMAND = Command(
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATE, NAME, PARTITION, NODELIST, ALLUSERS),
         *(STARTTIME, ENDTIME, FORMAT, HELPFORMAT, BRIEF, LONG, NOHEADER, PARSABLE, PARSABLE2, DELIMITER, ARRAY),
-        flag("json", refusal="run taskd list --json, or use --parsable2"),
-        flag("batch-script", "B", refusal="scripts are not shown; read the file listed by scontrol show job"),
+        flag("json", rejection="run taskd list --json, or use --parsable2"),
+        flag("batch-script", "B", rejection="scripts are not shown; read the file listed by scontrol show job"),
         jobs.CLUSTERS,
         flag("allclusters", "L"),
         flag("allocations", "X"),
@@ -147,16 +147,16 @@ COMMAND = Command(
 
 def run(arguments: Sequence[str]) -> int:
     """Print the selected jobs as an aligned table, or delimited with --parsable. Return the exit code."""
-    given, words = COMMAND.parse(arguments)
-    if words:
-        raise InvalidRequest(f"{words[0]} is not an option: to select a job, pass --jobs={words[0]}")
-    if given.get(HELPFORMAT):
+    cli_options, positionals = COMMAND.parse(arguments)
+    if positionals:
+        raise InvalidRequest(f"{positionals[0]} is not an option: to select a job, pass --jobs={positionals[0]}")
+    if cli_options.get(HELPFORMAT):
         raise HelpRequested("\n".join(field.name for field in FIELDS))
-    options = COMMAND.from_environment(os.environ, given)
-    options.update(given, [[FORMAT, BRIEF, LONG]])
-    fields = _fields(options)
-    found = _find(options)
-    rows = jobs.each_entry(found) if options.get(ARRAY) else jobs.with_pending_entries_joined(found)
+    options = COMMAND.from_environment(os.environ, cli_options)
+    options.update(cli_options, [[FORMAT, BRIEF, LONG]])
+    fields = _selected_fields(options)
+    found = _find_selected_jobs(options)
+    rows = jobs.expand_array_tasks(found) if options.get(ARRAY) else jobs.collapse_pending_array_tasks(found)
     lines = [[printable(field.text(job)) for field in fields] for job in rows]
     if not options.get(NOHEADER):
         lines.insert(0, [field.name for field in fields])
@@ -167,39 +167,39 @@ def run(arguments: Sequence[str]) -> int:
         return 0
     if not options.get(NOHEADER):
         lines.insert(1, ["-" * abs(field.width) for field in fields])
-    print("".join(f"{_aligned(line, fields)}\n" for line in lines), end="")
+    print("".join(f"{_format_row(line, fields)}\n" for line in lines), end="")
     return 0
 
 
-def _find(options: GivenOptions) -> list[Job]:
+def _find_selected_jobs(options: OptionValues) -> list[Job]:
     """Return the jobs selected by the options. Without --jobs, default to the caller's jobs from today."""
     ids = options.get(jobs.JOBS)
     if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
         print("sacct: warning: steps are not recorded, so specify only the job", file=sys.stderr)
         ids = [job_id for job_id in ids if job_id.step in ("", "batch")]
-    owners = jobs.owners_of(options, USER)
+    owners = jobs.selected_owners(options, USER)
     if owners is None and ids is None and not options.get(ALLUSERS):
         owners = ["me"]
-    wanted = JobFilter(
+    job_filter = JobFilter(
         ids=ids,
         owners=owners,
         names=options.get(NAME),
         accounts=options.get(ACCOUNT),
-        qualities=options.get(QOS),
+        qos_names=options.get(QOS),
         partitions=options.get(PARTITION),
         hosts=options.get(NODELIST),
         states=options.get(STATE),
     )
-    start_utc = options.get(STARTTIME) or (values.instant_utc("today") if ids is None else None)
+    start_utc = options.get(STARTTIME) or (values.parse_time_utc("today") if ids is None else None)
     with connect() as transport:
-        found = jobs.find_jobs(transport, wanted, None if start_utc is None else max(0.0, time.time() - start_utc))
+        found = jobs.find_jobs(transport, job_filter, None if start_utc is None else max(0.0, time.time() - start_utc))
     if options.text(ENDTIME) == "now":  # The local clock may be behind the leader's.
         return found
     end_utc = options.get(ENDTIME)
     return [job for job in found if end_utc is None or job.submitted <= end_utc]
 
 
-def _fields(options: GivenOptions) -> list[AccountingField]:
+def _selected_fields(options: OptionValues) -> list[AccountingField]:
     """Return the columns requested by --format, --brief or --long, or the default columns."""
     template = options.text(FORMAT) or DEFAULT_FORMAT
     if options.get(BRIEF):
@@ -208,21 +208,21 @@ def _fields(options: GivenOptions) -> list[AccountingField]:
         template = LONG_FORMAT
     if template.upper() == "ALL":
         return FIELDS
-    return [_field(text) for text in template.replace(",", " ").split()]
+    return [_parse_field(text) for text in template.replace(",", " ").split()]
 
 
-def _field(text: str) -> AccountingField:
+def _parse_field(text: str) -> AccountingField:
     """Look up a field by name or name prefix, with an optional width such as `%30`."""
     name, _, width = text.lower().partition("%")
-    known = [*FIELDS, *(AccountingField(name, columns.nothing) for name in NOT_MEASURED)]
-    fitting = [field for field in known if name and field.name.lower().startswith(name)]
-    if not fitting or re.fullmatch(r"(-?[0-9]{1,4})?", width) is None:
+    known = [*FIELDS, *(AccountingField(name, columns.blank) for name in NOT_MEASURED)]
+    matches = [field for field in known if name and field.name.lower().startswith(name)]
+    if not matches or re.fullmatch(r"(-?[0-9]{1,4})?", width) is None:
         raise InvalidRequest(f"unknown field {text}. Valid fields are {', '.join(field.name for field in FIELDS)}")
-    field = next((field for field in fitting if field.name.lower() == name), fitting[0])
+    field = next((field for field in matches if field.name.lower() == name), matches[0])
     return field._replace(width=int(width)) if width else field
 
 
-def _aligned(texts: Iterable[str], fields: Sequence[AccountingField]) -> str:
+def _format_row(texts: Iterable[str], fields: Sequence[AccountingField]) -> str:
     """Format one table row, padding each cell to its field's width. A truncated cell ends with +."""
     cells = []
     for text, field in zip(texts, fields, strict=True):

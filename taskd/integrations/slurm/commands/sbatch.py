@@ -17,7 +17,7 @@ from taskd.integrations.slurm.header import read_header
 from taskd.integrations.slurm.job_ids import JobId
 from taskd.integrations.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
 from taskd.integrations.slurm.mail import notification_fields
-from taskd.integrations.slurm.parser import GivenOptions
+from taskd.integrations.slurm.parser import OptionValues
 
 COMMAND = opt.SBATCH
 SCRIPT_BYTES_MAX = 4 << 20  # same as Slurm's max_script_size
@@ -33,14 +33,14 @@ class JobScript(NamedTuple):
 
 def run(arguments: Sequence[str]) -> int:
     """Submit a job script and print its number. Return 0, or the job's exit code with --wait."""
-    given, words = COMMAND.parse(arguments)
-    script = _read_script(given, words)
-    options = all_options(script.text, given, os.environ)
-    task, job = job_of(script, options, os.environ)
+    cli_options, positionals = COMMAND.parse(arguments)
+    script = _read_script(cli_options, positionals)
+    options = merge_options(script.text, cli_options, os.environ)
+    task, job = build_job(script, options, os.environ)
     with connect() as transport:
-        task = job_submission.after_earlier_jobs(transport, task, options)
+        task = job_submission.add_singleton_dependencies(transport, task, options)
         job_submission.check_machines(
-            transport, task, COMMAND.name, other_way=lambda: _submit_advice(task, options, script, words)
+            transport, task, COMMAND.name, alternative_advice=lambda: _submit_advice(task, options, script, positionals)
         )
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
@@ -51,18 +51,18 @@ def run(arguments: Sequence[str]) -> int:
         elif not options.get(opt.QUIET):
             print(f"Submitted batch job {number}", flush=True)
         if options.get(opt.WAIT):
-            return _wait(transport, task_id, number, is_array=opt.ARRAY in options)
+            return _wait_for_exit_code(transport, task_id, number, is_array=opt.ARRAY in options)
     return 0
 
 
-def _submit_advice(task: Json, options: GivenOptions, script: JobScript, words: Sequence[str]) -> str:
+def _submit_advice(task: Json, options: OptionValues, script: JobScript, positionals: Sequence[str]) -> str:
     """Suggest the equivalent `taskd submit` command for a job that would not see the current directory."""
     from taskd.integrations.slurm.submit_command import SubmitCommand
 
-    return SubmitCommand(task, options, script.text, words, os.environ).advice()
+    return SubmitCommand(task, options, script.text, positionals, os.environ).advice()
 
 
-def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
+def _wait_for_exit_code(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
     """Wait for the job to finish and return its exit code. For an array, return the highest code of its tasks."""
     code = job_submission.exit_code(wait_for_result(transport, task_id))
     if not (code and is_array):
@@ -72,40 +72,40 @@ def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) ->
     return max(code, *(job.exit_code or 0 for job in find_jobs(transport, JobFilter([JobId(number, None, "")]))), 0)
 
 
-def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
+def _read_script(options: OptionValues, positionals: Sequence[str]) -> JobScript:
     """Read the job script from --wrap, the file given as the first argument, or else standard input."""
     if opt.WRAP in options:
-        if words:
+        if positionals:
             raise InvalidRequest("--wrap takes no script and no arguments: quote the whole command line")
         return JobScript(f"#!/bin/sh\n{options.text(opt.WRAP)}\n", "wrap", ())
-    with open(words[0] if words else 0, encoding="utf-8", errors="surrogateescape", newline="") as file:
+    with open(positionals[0] if positionals else 0, encoding="utf-8", errors="surrogateescape", newline="") as file:
         text = file.read(SCRIPT_BYTES_MAX + 1)
     if len(text) > SCRIPT_BYTES_MAX:
         raise InvalidRequest("the script is larger than 4 MiB: move its data into a separate file")
-    return JobScript(text, os.path.abspath(words[0]) if words else "sbatch", words[1:])
+    return JobScript(text, os.path.abspath(positionals[0]) if positionals else "sbatch", positionals[1:])
 
 
-def all_options(script: str, given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:
+def merge_options(script: str, cli_options: OptionValues, environ: Mapping[str, str]) -> OptionValues:
     """Merge the options from the script, the environment and the command line, in increasing precedence.
 
     Raises InvalidRequest.
     """
-    options, foreign = read_header(script)
-    options.update(COMMAND.from_environment(environ, given), opt.ALTERNATIVES)
-    options.update(given, opt.ALTERNATIVES)
-    if foreign and not options.get(opt.IGNORE_PBS):
+    options, foreign_directive = read_header(script)
+    options.update(COMMAND.from_environment(environ, cli_options), opt.ALTERNATIVES)
+    options.update(cli_options, opt.ALTERNATIVES)
+    if foreign_directive and not options.get(opt.IGNORE_PBS):
         advice = "rewrite them as #SBATCH lines, or add --ignore-pbs"
         if "\n#SBATCH" not in script:
-            raise InvalidRequest(f"the script's {foreign} lines are not supported: {advice}")
-        job_submission.warn(COMMAND.name, f"the script's {foreign} lines have no effect: {advice}")
+            raise InvalidRequest(f"the script's {foreign_directive} lines are not supported: {advice}")
+        job_submission.warn(COMMAND.name, f"the script's {foreign_directive} lines have no effect: {advice}")
     return options
 
 
-def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str]) -> tuple[Json, JobInput]:
+def build_job(script: JobScript, options: OptionValues, environ: Mapping[str, str]) -> tuple[Json, JobInput]:
     """Build the task to submit and the job wrapper's input. Raises InvalidRequest."""
     name = options.text(opt.JOB_NAME) or os.path.basename(script.path)
     program = script.path if os.path.isabs(script.path) else name
-    task = job_submission.task_of(options, name, [program, *script.arguments])
+    task = job_submission.build_task(options, name, [program, *script.arguments])
     if directory := options.get(opt.CHDIR):
         task["cwd"] = os.path.abspath(directory)
         if not os.path.isdir(directory):
@@ -117,7 +117,7 @@ def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str])
     task["env"][ERROR_VARIABLE] = options.text(opt.ERROR) or output
     source = options.text(opt.INPUT)
     task["env"][INPUT_VARIABLE] = os.devnull if source.lower() in ("", "none") else source
-    export = environment.export_of(options.text(opt.EXPORT), environ)
-    variables = environment.of_submitter(environ) if export.is_all else {}
-    job = job_submission.input_of(options, script.text, script.arguments, variables | export.variables)
+    export = environment.parse_export(options.text(opt.EXPORT), environ)
+    variables = environment.inheritable_variables(environ) if export.is_all else {}
+    job = job_submission.build_input(options, script.text, script.arguments, variables | export.variables)
     return task, job._replace(needs_login=not export.is_all or opt.GET_USER_ENV in options)

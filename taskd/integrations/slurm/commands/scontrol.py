@@ -13,14 +13,14 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import columns, hostlist, jobs, values
 from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.jobs import RUNNING, Job, JobFilter
-from taskd.integrations.slurm.machines import DEFAULT_PARTITION, machines, partitions
+from taskd.integrations.slurm.machines import DEFAULT_PARTITION, list_machines, list_partitions
 from taskd.integrations.slurm.parser import Command, flag, text_option
 from taskd.integrations.slurm.table import printable
 from taskd.util.system import job_processes
 
-KEPT_S = 300  # `show job` without a number lists finished jobs for this long.
-REQUEUE_CHECK_S = 0.2
-DELIVERY_S = 2.0  # How long to repeat a requeue request if the job has already received SIGTERM.
+MIN_JOB_AGE_S = 300  # `show job` without a number lists finished jobs for this long.
+REQUEUE_POLL_S = 0.2
+REQUEUE_RESEND_S = 2.0  # How long to repeat a requeue request if the job has already received SIGTERM.
 REQUEUE_S_MAX = 120.0  # A job has 30 s to exit after SIGTERM, and a failover may happen meanwhile.
 
 # The fields of one job, node or partition, line by line.
@@ -40,7 +40,7 @@ COMMAND = Command(
         flag("verbose", "v"),
     ],
 )
-_INSTEAD = {
+_UNSUPPORTED_ADVICE = {
     "update": "jobs cannot be changed, so cancel the job and submit it again. For machines, see taskd node --help",
     "hold": "pause the job's whole queue with: taskd queue pause NAME",
     "release": "resume the job's whole queue with: taskd queue resume NAME",
@@ -52,16 +52,16 @@ _INSTEAD = {
 
 
 def run(arguments: Sequence[str]) -> int:
-    options, words = COMMAND.parse(arguments)
-    action = words[0].lower() if words else ""
-    if action == "requeue" and len(words) > 1:
-        _requeue(words[1:])
-    elif action == "show" and len(words) > 1:
-        kind, _, name = words[1].partition("=")
-        _show(kind.lower(), name or ",".join(words[2:]), is_one_line=bool(options.get(ONELINER)))
+    options, positionals = COMMAND.parse(arguments)
+    action = positionals[0].lower() if positionals else ""
+    if action == "requeue" and len(positionals) > 1:
+        _requeue(positionals[1:])
+    elif action == "show" and len(positionals) > 1:
+        kind, _, name = positionals[1].partition("=")
+        _show(kind.lower(), name or ",".join(positionals[2:]), is_one_line=bool(options.get(ONELINER)))
     else:
-        advice = _INSTEAD.get(action, f"run scontrol {COMMAND.arguments}")
-        raise InvalidRequest(f"`scontrol {' '.join(words[:2])}` is not supported: {advice}")
+        advice = _UNSUPPORTED_ADVICE.get(action, f"run scontrol {COMMAND.arguments}")
+        raise InvalidRequest(f"`scontrol {' '.join(positionals[:2])}` is not supported: {advice}")
     return 0
 
 
@@ -71,11 +71,11 @@ def run(arguments: Sequence[str]) -> int:
 def _show(kind: str, name: str, *, is_one_line: bool) -> None:
     """Print the output of `scontrol show KIND NAME`. Without a name, show all jobs, nodes or partitions."""
     if kind in ("hostname", "hostnames"):
-        print("\n".join(_hosts(name or os.environ.get("SLURM_JOB_NODELIST", ""))))
+        print("\n".join(_expand_hosts(name or os.environ.get("SLURM_JOB_NODELIST", ""))))
     elif kind == "hostlist":
-        print(hostlist.compress(_hosts(name)))
+        print(hostlist.compress(_expand_hosts(name)))
     elif kind == "config":
-        settings = {"ClusterName": "taskd", "MaxArraySize": values.INDEXES_MAX + 1, "MinJobAge": f"{KEPT_S} sec"}
+        settings = {"ClusterName": "taskd", "MaxArraySize": values.INDEXES_MAX + 1, "MinJobAge": f"{MIN_JOB_AGE_S} sec"}
         print("\n".join(f"{setting:23} = {value}" for setting, value in settings.items()))
     elif describe := _DESCRIBERS.get(kind.removesuffix("s")):
         with connect() as transport:
@@ -86,7 +86,7 @@ def _show(kind: str, name: str, *, is_one_line: bool) -> None:
         raise InvalidRequest(f"`scontrol show {kind}` is not supported: run scontrol {COMMAND.arguments}")
 
 
-def _hosts(text: str) -> list[str]:
+def _expand_hosts(text: str) -> list[str]:
     """Expand a host list such as lab[1-4]. Raises InvalidRequest if it is invalid or empty."""
     try:
         hosts = hostlist.expand(text)
@@ -99,8 +99,8 @@ def _hosts(text: str) -> list[str]:
 
 def _describe_jobs(transport: Transport, name: str) -> Iterator[Description]:
     """Describe the jobs whose IDs are in `name`, or all unfinished and recently finished jobs if it is empty."""
-    found = _named_jobs(transport, [name]) if name else jobs.find_jobs(transport, JobFilter(), KEPT_S)
-    return map(_describe_job, jobs.with_pending_entries_joined(found))
+    found = _find_jobs_by_id(transport, [name]) if name else jobs.find_jobs(transport, JobFilter(), MIN_JOB_AGE_S)
+    return map(_describe_job, jobs.collapse_pending_array_tasks(found))
 
 
 def _describe_job(job: Job) -> Description:
@@ -140,8 +140,8 @@ def _describe_job(job: Job) -> Description:
 
 
 def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
-    known = {machine.name: machine for machine in machines(transport)}
-    for host in _hosts(name) if name else known:
+    known = {machine.name: machine for machine in list_machines(transport)}
+    for host in _expand_hosts(name) if name else known:
         if host not in known:
             raise InvalidRequest(f"Node {host} not found: sinfo lists all nodes")
         machine = known[host]
@@ -152,15 +152,15 @@ def _describe_nodes(transport: Transport, name: str) -> Iterator[Description]:
             {"Gres": machine.gres},
             {"NodeAddr": host, "NodeHostName": host},
             {"RealMemory": machine.memory, "AllocMem": machine.memory_used, "FreeMem": machine.memory_free or "N/A"},
-            {"State": machine.state.word.upper()},
+            {"State": machine.state.name.upper()},
             {"Reason": machine.reason or "None"},
         ]
 
 
 def _describe_partitions(transport: Transport, name: str) -> Iterator[Description]:
     """Describe one partition, or all. Any name is valid, because queues are created implicitly on first use."""
-    is_up = dict(partitions(transport))
-    members = machines(transport)
+    is_up = dict(list_partitions(transport))
+    members = list_machines(transport)
     for partition in [name] if name else is_up:
         yield [
             {"PartitionName": partition},
@@ -183,9 +183,9 @@ _DESCRIBERS: dict[str, Callable[[Transport, str], Iterator[Description]]] = {
 }
 
 
-def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
+def _find_jobs_by_id(transport: Transport, positionals: Sequence[str]) -> list[Job]:
     """Return the jobs specified by arguments such as 123 or JobId=123. Raises InvalidRequest if one does not exist."""
-    ids = jobs.ids_in(word.lower().removeprefix("jobid=").removeprefix("job=") for word in words)
+    ids = jobs.parse_id_arguments(word.lower().removeprefix("jobid=").removeprefix("job=") for word in positionals)
     found = jobs.find_jobs(transport, JobFilter(ids))
     known = {number for job in found for number in (job.number, job.array_number)}
     for job_id in ids:
@@ -197,7 +197,7 @@ def _named_jobs(transport: Transport, words: Sequence[str]) -> list[Job]:
 # -- requeue -----------------------------------------------------------------------------------------------------------
 
 
-def _requeue(words: Sequence[str]) -> None:
+def _requeue(positionals: Sequence[str]) -> None:
     """Stop running jobs so that they restart. Raises InvalidRequest on failure.
 
     Blocks until their attempts finish, or until this process receives the SIGTERM for its own job. A script that
@@ -205,7 +205,7 @@ def _requeue(words: Sequence[str]) -> None:
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     with connect() as transport:
-        found = _named_jobs(transport, words)
+        found = _find_jobs_by_id(transport, positionals)
         attempts = {job.id: job.attempt for job in found if job.slurm_state is RUNNING or job.state == "assigned"}
         if not attempts:
             advice = "A pending job starts automatically. To rerun a finished job: taskd retry NUMBER"
@@ -213,14 +213,14 @@ def _requeue(words: Sequence[str]) -> None:
         started_at = time.monotonic()
         while True:
             transport.request(endpoints.requeue_jobs(attempts))  # Repeated because a failover can lose it.
-            if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_CHECK_S) is not None:
+            if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_POLL_S) is not None:
                 return
-            if time.monotonic() > started_at + DELIVERY_S and _has_own_job_got_term(attempts):
+            if time.monotonic() > started_at + REQUEUE_RESEND_S and _is_own_job_terminating(attempts):
                 return
-            current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
-            if ended := [job for job in current if job.finished]:
+            current = [job for job in _find_jobs_by_id(transport, positionals) if attempts.get(job.id) == job.attempt]
+            if finished := [job for job in current if job.finished]:
                 raise InvalidRequest(
-                    f"job {columns.job_id(ended[0])} finished before it could be requeued. To rerun it: "
+                    f"job {columns.job_id(finished[0])} finished before it could be requeued. To rerun it: "
                     "taskd retry NUMBER"
                 )
             if not any(job.worker_name for job in current):
@@ -229,7 +229,7 @@ def _requeue(words: Sequence[str]) -> None:
                 raise InvalidRequest("the job is still running: see taskd explain NUMBER")
 
 
-def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:
+def _is_own_job_terminating(attempts: Mapping[str, int]) -> bool:
     """Whether this process runs inside one of the jobs to requeue, and that job has already received SIGTERM.
 
     This happens when a script requeues itself at its time limit. No second SIGTERM is sent, so `_requeue` must not wait

@@ -17,10 +17,10 @@ from taskd.integrations.slurm.machines import (
     MIXED,
     Machine,
     Partition,
-    machines,
-    partitions,
+    list_machines,
+    list_partitions,
 )
-from taskd.integrations.slurm.parser import Command, GivenOptions, Option, flag, text_option
+from taskd.integrations.slurm.parser import Command, Option, OptionValues, flag, text_option
 from taskd.integrations.slurm.table import Column, Layout, sorted_rows
 
 DEFAULT_FORMAT = "%12P %.5a %.10l %.6D %.6t %N"
@@ -43,7 +43,7 @@ class MachineGroup(NamedTuple):
         return self.machines[0] if self.machines else NO_MACHINE
 
 
-NO_MACHINE = Machine("", IDLE._replace(code="n/a", word="n/a"), "", 0, 0, 0, 0, None, None, "(null)", "(null)", [])
+NO_MACHINE = Machine("", IDLE._replace(code="n/a", name="n/a"), "", 0, 0, 0, 0, None, None, "(null)", "(null)", [])
 
 
 def partition_with_star(group: MachineGroup) -> str:
@@ -72,8 +72,8 @@ def state_code(group: MachineGroup) -> str:
     return group.first.state.code
 
 
-def state_word(group: MachineGroup) -> str:
-    return group.first.state.word
+def state_name(group: MachineGroup) -> str:
+    return group.first.state.name
 
 
 def reason(group: MachineGroup) -> str:
@@ -140,7 +140,7 @@ def cpu_counts(group: MachineGroup) -> str:
     return f"{allocated}/{idle}/{total - allocated - idle}/{total}"
 
 
-SUMS = (node_list, node_count, node_counts, allocated_and_idle, cpu_counts)
+AGGREGATE_COLUMNS = (node_list, node_count, node_counts, allocated_and_idle, cpu_counts)
 COLUMNS: list[Column[MachineGroup]] = [
     Column("P", ["Partition"], "PARTITION", partition_with_star),
     Column("R", ["PartitionName"], "PARTITION", partition_name),
@@ -152,7 +152,7 @@ COLUMNS: list[Column[MachineGroup]] = [
     Column("F", ["NodeAIOT"], "NODES(A/I/O/T)", node_counts),
     Column("A", ["NodeAI"], "NODES(A/I)", allocated_and_idle),
     Column("t", ["StateCompact"], "STATE", state_code),
-    Column("T", ["StateLong"], "STATE", state_word),
+    Column("T", ["StateLong"], "STATE", state_name),
     Column("E", ["Reason"], "REASON", reason),
     Column("c", ["CPUs"], "CPUS", cpus),
     Column("C", ["CPUsState"], "CPUS(A/I/O/T)", cpu_counts),
@@ -167,10 +167,12 @@ COLUMNS: list[Column[MachineGroup]] = [
 ]
 
 PARTITION = Option(
-    "partition", "p", read=values.words, value="LIST", variable="SINFO_PARTITION", help="Only these partitions."
+    "partition", "p", read=values.split_commas, value="LIST", variable="SINFO_PARTITION", help="Only these partitions."
 )
 NODES = Option("nodes", "n", read=hostlist.expand, value="HOSTS", help="Only these machines.")
-STATES = Option("states", "t", read=values.words, value="STATES", help="Only machines in these states: idle,mix.")
+STATES = Option(
+    "states", "t", read=values.split_commas, value="STATES", help="Only machines in these states: idle,mix."
+)
 NODE = flag("Node", "N", help="Print one line per machine.")
 LONG = flag("long", "l", help="Show more columns.")
 SUMMARIZE = flag("summarize", "s", help="Print one line per partition.")
@@ -186,8 +188,8 @@ COMMAND = Command(
     "List partitions and machines. A partition is a queue and includes all machines.",
     [
         *(PARTITION, NODES, STATES, NODE, LONG, SUMMARIZE, LIST_REASONS, FORMAT, FORMAT_BY_NAMES, SORT, NOHEADER),
-        text_option("iterate", "i", refusal="run watch sinfo"),
-        flag("json", refusal="run taskd node list --json"),
+        text_option("iterate", "i", rejection="run watch sinfo"),
+        flag("json", rejection="run taskd node list --json"),
         text_option("clusters", "M"),
         flag("all", "a"),
         flag("exact", "e"),
@@ -199,36 +201,36 @@ COMMAND = Command(
 
 def run(arguments: Sequence[str]) -> int:
     """Print one line per group of identical machines in each partition. Return the exit code."""
-    given, words = COMMAND.parse(arguments)
-    if words:
-        raise InvalidRequest(f"{words[0]} is not an option: see sinfo --help")
-    options = COMMAND.from_environment(os.environ, given)
-    options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, SUMMARIZE, LIST_REASONS]])
+    cli_options, positionals = COMMAND.parse(arguments)
+    if positionals:
+        raise InvalidRequest(f"{positionals[0]} is not an option: see sinfo --help")
+    options = COMMAND.from_environment(os.environ, cli_options)
+    options.update(cli_options, [[FORMAT, FORMAT_BY_NAMES, LONG, SUMMARIZE, LIST_REASONS]])
     layout = _layout(options)
     with connect() as transport:
-        known = {partition.name: partition for partition in partitions(transport)}
-        chosen = [machine for machine in machines(transport) if _is_chosen(machine, options)]
+        known = {partition.name: partition for partition in list_partitions(transport)}
+        selected_machines = [machine for machine in list_machines(transport) if _matches_filters(machine, options)]
     # Any name is valid, because queues are created implicitly on first use.
-    shown = [known.get(name, Partition(name, is_up=True)) for name in options.get(PARTITION) or known]
-    groups = _groups(shown, chosen, layout, is_by_node=bool(options.get(NODE)))
+    shown_partitions = [known.get(name, Partition(name, is_up=True)) for name in options.get(PARTITION) or known]
+    groups = _group_machines(shown_partitions, selected_machines, layout, is_by_node=bool(options.get(NODE)))
     if not options.get(NOHEADER):
         if options.get(LONG):
             print(time.ctime())
         print(layout.header())
-    if not chosen and any(option in options for option in (NODE, NODES, STATES, LIST_REASONS)):
+    if not selected_machines and any(option in options for option in (NODE, NODES, STATES, LIST_REASONS)):
         return 0
     for group in sorted_rows(groups, options.text(SORT), COLUMNS):
         print(layout.line(group))
     return 0
 
 
-def _layout(options: GivenOptions) -> Layout[MachineGroup]:
+def _layout(options: OptionValues) -> Layout[MachineGroup]:
     if FORMAT_BY_NAMES in options:
         return Layout.by_names(options.text(FORMAT_BY_NAMES), COLUMNS)
     return Layout.by_letters(options.text(FORMAT) or _default_format(options), COLUMNS)
 
 
-def _default_format(options: GivenOptions) -> str:
+def _default_format(options: OptionValues) -> str:
     if options.get(LIST_REASONS):
         return REASONS_FORMAT
     if options.get(SUMMARIZE):
@@ -238,7 +240,7 @@ def _default_format(options: GivenOptions) -> str:
     return LONG_FORMAT if options.get(LONG) else DEFAULT_FORMAT
 
 
-def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
+def _matches_filters(machine: Machine, options: OptionValues) -> bool:
     """Whether a machine passes the --list-reasons, --nodes and --states filters."""
     if options.get(LIST_REASONS) and not machine.reason:
         return False
@@ -246,12 +248,16 @@ def _is_chosen(machine: Machine, options: GivenOptions) -> bool:
     if names and machine.name not in names:
         return False
     # A state is a (code, name) pair, and either may be specified. Without --states, every machine matches.
-    wanted_states = options.get(STATES) or machine.state
-    return any(state.lower() in machine.state for state in wanted_states)
+    requested_states = options.get(STATES) or machine.state
+    return any(state.lower() in machine.state for state in requested_states)
 
 
-def _groups(
-    shown: Iterable[Partition], chosen: Sequence[Machine], layout: Layout[MachineGroup], *, is_by_node: bool
+def _group_machines(
+    shown_partitions: Iterable[Partition],
+    selected_machines: Sequence[Machine],
+    layout: Layout[MachineGroup],
+    *,
+    is_by_node: bool,
 ) -> list[MachineGroup]:
     """Group each partition's machines into table rows.
 
@@ -259,10 +265,10 @@ def _groups(
     there are no machines, each partition gets one empty group.
     """
     groups: dict[tuple[str, ...], MachineGroup] = {}
-    for partition in shown:
-        for members in [[machine] for machine in chosen] or [[]]:
+    for partition in shown_partitions:
+        for members in [[machine] for machine in selected_machines] or [[]]:
             single = MachineGroup(partition, members)
-            key = tuple(column.text(single) for column in layout.columns if column.text not in SUMS)
+            key = tuple(column.text(single) for column in layout.columns if column.text not in AGGREGATE_COLUMNS)
             group = groups.setdefault((*key, single.first.name) if is_by_node else key, MachineGroup(partition, []))
             group.machines.extend(machine for machine in members if machine not in group.machines)
     return list(groups.values())

@@ -12,10 +12,10 @@ from taskd.errors import InvalidRequest
 from taskd.integrations.slurm import columns, jobs
 from taskd.integrations.slurm.connection import connect
 from taskd.integrations.slurm.jobs import ACTIVE, PENDING, Job, JobFilter
-from taskd.integrations.slurm.parser import Command, GivenOptions, flag, text_option
+from taskd.integrations.slurm.parser import Command, OptionValues, flag, text_option
 from taskd.integrations.slurm.table import Column, Layout, sorted_rows
 
-KEPT_S = 300.0  # With --states, finished jobs are listed for this long, like Slurm's MinJobAge.
+MIN_JOB_AGE_S = 300.0  # With --states, finished jobs are listed for this long, like Slurm's MinJobAge.
 SHORT_FORMAT = "%.22i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG_FORMAT = "%.22i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 START_FORMAT = "%.22i %.9P %.8j %.8u %.2t %.19S %.6D %R"
@@ -56,9 +56,9 @@ COLUMNS: list[Column[Job]] = [
     Column("L", ["TimeLeft"], "TIME_LEFT", columns.time_left),
     Column("Z", ["WorkDir"], "WORK_DIR", columns.work_directory),
     Column("o", ["Command"], "COMMAND", columns.command),
-    Column("v", ["Reservation"], "RESERVATION", columns.nothing),
-    Column("W", ["Licenses"], "LICENSES", columns.nothing),
-    Column("Y", ["SchedNodes"], "SCHEDNODES", columns.nothing),
+    Column("v", ["Reservation"], "RESERVATION", columns.blank),
+    Column("W", ["Licenses"], "LICENSES", columns.blank),
+    Column("Y", ["SchedNodes"], "SCHEDNODES", columns.blank),
     Column("", ["Cluster"], "CLUSTER", columns.cluster),
     Column("", ["NumTasks"], "TASKS", columns.tasks),
     Column("", ["cpus-per-task"], "CPUS_PER_TASK", columns.cpus_per_task),
@@ -95,10 +95,12 @@ COMMAND = Command(
     [
         *(jobs.JOBS, USER, jobs.ME, ACCOUNT, QOS, STATES, NAME, PARTITION, NODELIST),
         *(FORMAT, FORMAT_BY_NAMES, SORT, LONG, START, ARRAY, NOHEADER),
-        text_option("iterate", "i", refusal="run watch squeue"),
-        text_option("steps", "s", implied="", refusal="steps are not recorded, so remove the option"),
-        flag("json", refusal="run taskd list --json, or choose columns with --Format"),
-        text_option("licenses", "L", variable="SQUEUE_LICENSES", refusal="jobs have no licenses, so remove the option"),
+        text_option("iterate", "i", rejection="run watch squeue"),
+        text_option("steps", "s", implied="", rejection="steps are not recorded, so remove the option"),
+        flag("json", rejection="run taskd list --json, or choose columns with --Format"),
+        text_option(
+            "licenses", "L", variable="SQUEUE_LICENSES", rejection="jobs have no licenses, so remove the option"
+        ),
         jobs.CLUSTERS,
         flag("all", "a"),
         flag("hide"),
@@ -110,30 +112,30 @@ COMMAND = Command(
 
 def run(arguments: Sequence[str]) -> int:
     """Print a table of the selected jobs, by default the pending and running ones. Return the exit code."""
-    given, words = COMMAND.parse(arguments)
-    options = COMMAND.from_environment(os.environ, given)
-    options.update(given, [[FORMAT, FORMAT_BY_NAMES, LONG, START]])
+    cli_options, positionals = COMMAND.parse(arguments)
+    options = COMMAND.from_environment(os.environ, cli_options)
+    options.update(cli_options, [[FORMAT, FORMAT_BY_NAMES, LONG, START]])
     layout = _layout(options)
-    ids = jobs.ids_in(words) if words else options.get(jobs.JOBS)
-    wanted = JobFilter(
+    ids = jobs.parse_id_arguments(positionals) if positionals else options.get(jobs.JOBS)
+    job_filter = JobFilter(
         ids=ids,
-        owners=jobs.owners_of(options, USER),
+        owners=jobs.selected_owners(options, USER),
         names=options.get(NAME),
         accounts=options.get(ACCOUNT),
-        qualities=options.get(QOS),
+        qos_names=options.get(QOS),
         partitions=options.get(PARTITION),
         hosts=options.get(NODELIST),
         states=options.get(STATES) or ([PENDING] if options.get(START) else ACTIVE),
     )
     try:
-        found = _find(wanted)
+        found = _find_matching_jobs(job_filter)
     except (NoDaemon, ApiError) as error:
         if isinstance(error, ApiError) and error.status != 503:
             raise
         # JupyterHub considers a job lost unless the message starts with this exact text.
         print(f"slurm_load_jobs error: Unable to contact slurm controller: {error}", file=sys.stderr)
         return 1
-    rows = jobs.each_entry(found) if options.get(ARRAY) else jobs.with_pending_entries_joined(found)
+    rows = jobs.expand_array_tasks(found) if options.get(ARRAY) else jobs.collapse_pending_array_tasks(found)
     lines = [layout.line(job) for job in sorted_rows(rows, options.text(SORT), COLUMNS)]
     if not options.get(NOHEADER):
         if options.get(LONG):
@@ -143,18 +145,18 @@ def run(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _find(wanted: JobFilter) -> list[Job]:
+def _find_matching_jobs(job_filter: JobFilter) -> list[Job]:
     """Return the jobs that match the filter. Raises InvalidRequest if it specifies a single, nonexistent job."""
-    shows_ended = not set(wanted.states or ()) <= set(ACTIVE)
-    ids = wanted.ids or []
+    includes_finished = not set(job_filter.states or ()) <= set(ACTIVE)
+    ids = job_filter.ids or []
     with connect() as transport:
-        found = jobs.find_jobs(transport, wanted, KEPT_S if shows_ended else 0)
+        found = jobs.find_jobs(transport, job_filter, MIN_JOB_AGE_S if includes_finished else 0)
         if not found and len(ids) == 1 and not jobs.find_jobs(transport, JobFilter(ids)):
             raise InvalidRequest(f"Invalid job id specified: there is no job {ids[0].number}")
     return found
 
 
-def _layout(options: GivenOptions) -> Layout[Job]:
+def _layout(options: OptionValues) -> Layout[Job]:
     if FORMAT_BY_NAMES in options and FORMAT not in options:
         return Layout.by_names(options.text(FORMAT_BY_NAMES), COLUMNS)
     if FORMAT in options:

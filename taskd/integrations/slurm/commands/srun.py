@@ -25,10 +25,10 @@ def run(arguments: Sequence[str]) -> int:
             raise InvalidRequest(
                 "--pty needs a terminal: remove the option, or run the command in the foreground of a terminal"
             )
-    own_job = os.environ.get("SLURM_JOB_ID") if "TASKD_TASK_DIR" in os.environ else None
-    if options.get(opt.JOB_ID) not in (None, own_job):
+    current_job_id = os.environ.get("SLURM_JOB_ID") if "TASKD_TASK_DIR" in os.environ else None
+    if options.get(opt.JOB_ID) not in (None, current_job_id):
         raise InvalidRequest("--jobid: a step can only be started from inside its job, so put srun in the script")
-    if own_job is None:
+    if current_job_id is None:
         from taskd.integrations.slurm.foreground_job import run_as_job
 
         return run_as_job(options, arguments, command)

@@ -66,7 +66,7 @@ class CallReader:
         """
         path = call.env.get(INPUTS_VARIABLE, "")
         inputs = self._open_inputs.get(path)
-        if call.brings_inputs:
-            brought = _OpenInputs(self._descriptors.popleft())
-            inputs = self._open_inputs.setdefault(path, brought)
+        if call.has_inputs_descriptor:
+            received = _OpenInputs(self._descriptors.popleft())
+            inputs = self._open_inputs.setdefault(path, received)
         return call if inputs is None else replace(call, env=_VariablesWithInputs(call.env, inputs))

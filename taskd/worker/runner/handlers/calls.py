@@ -14,21 +14,21 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from taskd.client.handler.declaration import Handler, LoadProblem, enter, enter_secrets
+from taskd.client.handler.declaration import Handler, LoadFailure, set_current, set_secrets
 from taskd.core.tasks.spec import DIRECTORY_NOT_FOUND, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.util.formats.json_form import to_json
 from taskd.worker.runner.handlers.forks import ForkGuard
-from taskd.worker.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
+from taskd.worker.runner.handlers.hooks import await_handler, entered_hooks, fresh_connections, has_hooks
 from taskd.worker.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.worker.runner.handlers.messages import Call
 from taskd.worker.runner.handlers.outcomes import (
     Terminated,
     UnusableResult,
-    asks_to_exit,
-    error_of,
-    failure_of,
+    check_result_size,
+    describe_error,
+    describe_failure,
+    is_exit_request,
     result_json,
-    within_limit,
 )
 from taskd.worker.runner.handlers.streams import StandardStreams
 from taskd.worker.runner.handlers.task_log import TaskLog
@@ -50,19 +50,19 @@ class CallRunner:
     def __init__(
         self,
         handlers: dict[str, Handler],
-        problems: list[LoadProblem],
-        printed: MemoryCapture,
+        problems: list[LoadFailure],
+        output_capture: MemoryCapture,
         log: TaskLog,
         fork_guard: ForkGuard,
     ) -> None:
-        self.running = 0  # The call number while handler code is running, otherwise 0.
+        self.current_call = 0  # The call number while handler code is running, otherwise 0.
         self.terminated_call = 0  # The number of the last call that was asked to stop while running.
         # Set when a call was interrupted, raised SystemExit, left something running or closed a stream.
-        self.must_leave = False
+        self.must_exit = False
         self.processes = LeftoverProcesses()
         self._handlers = handlers
         self._problems = problems
-        self._output_capture = printed
+        self._output_capture = output_capture
         self._streams = StandardStreams()
         self._streams.flush()
         self._log = log
@@ -72,11 +72,11 @@ class CallRunner:
         self._task: asyncio.Task[Any] | None = None
         self._leftover_tasks: LeftoverTasks | None = None
         self._has_used_loop = False  # whether the current call has used the event loop
-        self._began_at = 0.0  # when the current call started, monotonic
+        self._started_at = 0.0  # when the current call started, monotonic
         if any(handler.is_async for handler in handlers.values()):
             self._ensure_loop()
 
-    def make(self, call: Call) -> tuple[Outcome, bytes]:
+    def run(self, call: Call) -> tuple[Outcome, bytes]:
         """Run a call. Return its outcome and its msgpack-encoded Report."""
         handler = self._handlers.get(call.type)
         if handler is None:
@@ -87,29 +87,29 @@ class CallRunner:
 
     def _run_handler(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
         """Run the handler and clean up after it. Return the outcome and the encoded report."""
-        enter(call.current)
-        self._began_at = time.monotonic()
-        self.running = call.number
-        failed = None  # only set for a task with many calls
+        set_current(call.current)
+        self._started_at = time.monotonic()
+        self.current_call = call.number
+        first_error = None  # only set for a task with many calls
         try:
             if call.many:
-                value, failed = self._call_each(handler, call.params)
+                value, first_error = self._call_each(handler, call.params)
             else:
                 value = self._call(handler, call.params)
-            self.running = 0
+            self.current_call = 0
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
-            self.running = 0
-            self.must_leave |= self.terminated_call == call.number or asks_to_exit(error)
+            self.current_call = 0
+            self.must_exit |= self.terminated_call == call.number or is_exit_request(error)
             return self._fail_with_exception(error, handler)
         if self.terminated_call == call.number:  # The handler swallowed the exception, but its work is incomplete.
             return self._fail_with_exception(Terminated(), handler)
         try:
-            result = within_limit(_encode_calls(value)) if call.many else result_json(value)
+            result = check_result_size(_encode_calls(value)) if call.many else result_json(value)
         except UnusableResult as error:
             return self._fail_with_exception(error, handler)
-        warnings = self._end_leftovers(has_failed=failed is not None)
-        report = Report(result=result, error=failed, warnings=warnings, **self._output_capture.take()._asdict())
-        return Outcome.OK if failed is None else Outcome.EXCEPTION, encode(report)
+        warnings = self._clean_up_leftovers(has_failed=first_error is not None)
+        report = Report(result=result, error=first_error, warnings=warnings, **self._output_capture.take()._asdict())
+        return Outcome.OK if first_error is None else Outcome.EXCEPTION, encode(report)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
         """Call the handler once, inside the application's hooks if there are any."""
@@ -124,41 +124,41 @@ class CallRunner:
         with self._fork_guard:
             value = handler.function(*arguments, **keywords)
             # A sync function that wraps an async function also returns a coroutine.
-            return self._wait_for(value) if isinstance(value, Coroutine) else value
+            return self._run_coroutine(value) if isinstance(value, Coroutine) else value
 
     def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
         """Call the handler once per item in a list of params. Return the task's result and the first error.
 
         The result has one pair per call: (True, value) or (False, error).
         """
-        began_at = time.perf_counter()
-        ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
-        failed = None
-        for each in _decode_list(params):
-            if self.terminated_call == self.running:  # The previous call swallowed the exception.
+        started_at = time.perf_counter()
+        results: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
+        first_error = None
+        for item_params in _decode_list(params):
+            if self.terminated_call == self.current_call:  # The previous call swallowed the exception.
                 raise Terminated
-            if self.must_leave:
-                ended.append((False, _NOT_CALLED))
+            if self.must_exit:
+                results.append((False, _NOT_CALLED))
                 continue
             try:
-                result = to_json(self._call(handler, bytes(each)), "result", is_result=True)
-                ended.append((True, msgspec.Raw(result)))
+                result = to_json(self._call(handler, bytes(item_params)), "result", is_result=True)
+                results.append((True, msgspec.Raw(result)))
             except Terminated:
                 raise
             except BaseException as error:
-                if self.terminated_call == self.running:
+                if self.terminated_call == self.current_call:
                     raise
-                self.must_leave |= asks_to_exit(error)
-                info = error_of(error)
-                failed = failed or info
-                ended.append((False, info))
-        return {"took": time.perf_counter() - began_at, "calls": ended}, failed
+                self.must_exit |= is_exit_request(error)
+                info = describe_error(error)
+                first_error = first_error or info
+                results.append((False, info))
+        return {"took": time.perf_counter() - started_at, "calls": results}, first_error
 
     def cancel(self, number: int) -> bool:
         """Mark a call as terminated, from another thread. If the call is async, cancel it and return True."""
         self.terminated_call = number
         task = self._task
-        if task is None or self.running != number:
+        if task is None or self.current_call != number:
             return False
         task.get_loop().call_soon_threadsafe(self._cancel, task)
         return True
@@ -173,23 +173,25 @@ class CallRunner:
     def _finish_failure(self, failure: Report) -> bytes:
         """Clean up after a failed call, and return its encoded report with its output and warnings added."""
         return encode(
-            replace(failure, warnings=self._end_leftovers(has_failed=True), **self._output_capture.take()._asdict())
+            replace(
+                failure, warnings=self._clean_up_leftovers(has_failed=True), **self._output_capture.take()._asdict()
+            )
         )
 
-    def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
+    def _clean_up_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
         """Clean up whatever the call left running, and return warnings. Child processes are killed when we exit."""
-        is_interrupted = self.must_leave
-        warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
+        is_interrupted = self.must_exit
+        warnings = self._clean_up_tasks(has_failed=has_failed) if self._has_used_loop else ()
         warnings += self._streams.flush()
-        self.must_leave |= self._streams.are_closed
+        self.must_exit |= self._streams.are_closed
         if is_interrupted:
             return ()  # The handler had no chance to wait for anything.
-        if time.monotonic() - self._began_at > SPAWN_S_MIN and (names := self.processes.names()):
-            self.must_leave = True
+        if time.monotonic() - self._started_at > SPAWN_S_MIN and (names := self.processes.names()):
+            self.must_exit = True
             warnings += (processes_warning(names),)
         return warnings
 
-    def _end_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
+    def _clean_up_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
         """Handle the asyncio tasks that the call left running, and return a warning if there are any.
 
         They may keep running if the call succeeded and they all belong to libraries, such as a connection pool.
@@ -200,12 +202,12 @@ class CallRunner:
         tasks = self._leftover_tasks.find(has_failed=has_failed)
         if not tasks:
             return ()
-        are_kept = not has_failed and all(map(self._leftover_tasks.is_of_library, tasks))
-        warning = tasks_warning(tasks, are_kept=are_kept)
-        if are_kept:
+        should_keep = not has_failed and all(map(self._leftover_tasks.is_library_task, tasks))
+        warning = tasks_warning(tasks, should_keep=should_keep)
+        if should_keep:
             self._leftover_tasks.keep(tasks)
         else:
-            self.must_leave = True
+            self.must_exit = True
             self._leftover_tasks.cancel(tasks)
         return (warning,)
 
@@ -214,17 +216,17 @@ class CallRunner:
 
     def _fail_with_exception(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
         """Log a call's exception and clean up. Return the outcome and the encoded report."""
-        outcome, report = failure_of(error, handler)
+        outcome, report = describe_failure(error, handler)
         self._log.report_failure(report)
         if isinstance(error, Terminated):
-            self.must_leave = True
+            self.must_exit = True
         elif self._has_used_loop:
             _release_locals(error)
         return outcome, self._finish_failure(report)
 
     def _fail_without_handler(self, call: Call) -> tuple[Outcome, bytes]:
-        why = "".join(f"; {problem}" for problem in self._problems)
-        return self._fail("NoHandler", f"this process has no handler for {call.type!r}{why}")
+        details = "".join(f"; {problem}" for problem in self._problems)
+        return self._fail("NoHandler", f"this process has no handler for {call.type!r}{details}")
 
     # -- Slow paths ----------------------------------------------------------------------------------------------------
 
@@ -234,19 +236,19 @@ class CallRunner:
         try:
             environment.enter(call.env, call.cwd, call.secrets)
         except (OSError, ValueError) as error:
-            problem = f"cannot start in {call.cwd or '.'!r}: {error}"
-            kind = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
-            ending = self._fail(kind, problem, outcome=Outcome.SPAWN_FAILED)
+            message = f"cannot start in {call.cwd or '.'!r}: {error}"
+            error_type = DIRECTORY_NOT_FOUND if call.cwd and isinstance(error, OSError) else type(error).__name__
+            result = self._fail(error_type, message, outcome=Outcome.SPAWN_FAILED)
         else:
-            ending = self._run_handler(handler, call)
-        self.must_leave |= not environment.leave()
-        return ending
+            result = self._run_handler(handler, call)
+        self.must_exit |= not environment.restore()
+        return result
 
-    def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
+    def _run_coroutine(self, value: Coroutine[Any, Any, Any]) -> Any:
         """Run the coroutine returned by an async handler, and return its result."""
         loop = self._ensure_loop()
         self._has_used_loop = True
-        self._task = loop.create_task(awaited(value))
+        self._task = loop.create_task(await_handler(value))
         try:
             return loop.run_until_complete(self._task)
         finally:
@@ -256,7 +258,7 @@ class CallRunner:
     def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         """Return the event loop shared by all async calls in this process, creating it on first use."""
         if self._asyncio_runner is None:
-            self._asyncio_runner = new_runner()
+            self._asyncio_runner = new_asyncio_runner()
             packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
             self._leftover_tasks = LeftoverTasks(self._asyncio_runner.get_loop(), packages)
         return self._asyncio_runner.get_loop()
@@ -278,7 +280,7 @@ class _CallEnvironment:
         """Apply these values to the process. Raises OSError or ValueError, in which case `restore` must still be
         called.
         """
-        enter_secrets(secrets)
+        set_secrets(secrets)
         self._previous_cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         for name, value in env.items():
             self._previous_variables[name] = os.environ.get(name)
@@ -286,9 +288,9 @@ class _CallEnvironment:
         if cwd:
             os.chdir(cwd)
 
-    def leave(self) -> bool:
+    def restore(self) -> bool:
         """Restore the previous state. Returns False if the working directory cannot be restored."""
-        enter_secrets({})
+        set_secrets({})
         for name, value in self._previous_variables.items():
             if value is not None:
                 os.environ[name] = value
@@ -302,7 +304,7 @@ class _CallEnvironment:
         return True
 
 
-def new_runner() -> asyncio.Runner:
+def new_asyncio_runner() -> asyncio.Runner:
     import asyncio  # noqa: PLC0415  # only for async handlers
 
     try:

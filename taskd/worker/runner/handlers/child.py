@@ -16,23 +16,23 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import THOUSANDTHS_PER_UNIT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.spec import MILLI_PER_UNIT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.util.system import subprograms
 from taskd.util.system.hangs import HangDetector
-from taskd.util.system.sparse_files import read_kept
-from taskd.worker.runner.base import say
+from taskd.util.system.sparse_files import read_past_hole
+from taskd.worker.runner.base import log_runner_event
 from taskd.worker.runner.handlers.messages import (
     FRAME_FILES_MAX,
     Call,
+    CallsReturned,
     Done,
     Logged,
     ProgressReported,
     Ready,
+    RecallCalls,
     RecycleRequested,
     Setup,
-    TakeBack,
-    Taken,
     Terminate,
     ToProcess,
     decode_done,
@@ -42,19 +42,19 @@ from taskd.worker.runner.handlers.messages import (
 )
 from taskd.worker.runner.handlers.shared_memory import SharedPage
 from taskd.worker.runner.handlers.worker_log import HandlerLog, LoggedOutput
-from taskd.worker.runner.output.memory_capture import WrittenOutput, read_written
+from taskd.worker.runner.output.memory_capture import WrittenOutput, read_output_since
 from taskd.worker.runner.output.output import CHUNK_BYTES
 from taskd.worker.runner.output.retention import Stream
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.runner.task_process import TaskProcess
-from taskd.worker.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.worker.supervisor.messages import CommandLine, ProcessExited, ProcessStarted, StartProcess
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 # Reads one call's output from an offset. Returns the actual offset and the data, or None once the call has finished.
 OutputReader = Callable[[int], tuple[int, bytes] | None]
 
 FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
-LEAVE_S_MAX = 5.0  # Time allowed for handlers' exit hooks when a process is retired.
+EXIT_TIMEOUT_S = 5.0  # Time allowed for handlers' exit hooks when a process is retired.
 STDERR_TAIL_BYTES = 2000
 DESCRIPTORS = (3, 4, 5, 6, 7)  # in the child: the two pipes, the two sockets and the shared page
 # Memory is rechecked after this fraction of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
@@ -64,7 +64,7 @@ MEMORY_CHECK_S_MAX = 1.0
 
 def memory_limit(spec: TaskSpec) -> int:
     """Return a call's memory limit in bytes, or 0 if it has none."""
-    return spec.resources.get("memory", 0) // THOUSANDTHS_PER_UNIT
+    return spec.resources.get("memory", 0) // MILLI_PER_UNIT
 
 
 class ChildOwner(Protocol):
@@ -76,7 +76,7 @@ class ChildOwner(Protocol):
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Calls have finished. Some may already have been reported."""
 
-    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+    def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
         """The process returned these calls and will never start them."""
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
@@ -97,20 +97,20 @@ class Child:
         owner: ChildOwner,
         supervisor: SupervisorClient,
         environment: Mapping[str, str],
-        mark: str,
+        name: str,
         setup: Setup,
         *,
         log: HandlerLog,
     ) -> None:
         """Ask the supervisor to start the process under `name`, and send it its setup. Raises OSError."""
-        self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
+        self.outstanding: dict[int, LaunchRequest] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
         self.pid = 0  # 0 until the process is ready
-        self.has_started_well = False  # If set, e.g. after a completed call, an exit is not a start failure.
+        self.has_started_successfully = False  # If set, e.g. after a completed call, an exit is not a start failure.
         self.wants_recycling = False
-        self.is_leaving = False  # The process receives no more calls.
+        self.is_retiring = False  # The process receives no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
-        self.reported_as_started = 0  # the number of the last call that was reported as started
+        self.last_reported_start = 0  # the number of the last call that was reported as started
         # Number of the call it was killed for; 0 if no specific call, None if not killed.
         self.killed_for: int | None = None
         self.has_hung = False  # The process was killed because it did not start its next call.
@@ -125,22 +125,22 @@ class Child:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._last_sent_number = 0
-        self._may_return_up_to = 0  # the last call that the process was asked to return or terminate
-        self._end_requested_at: dict[int, float] = {}  # monotonic, by call number
+        self._returnable_up_to = 0  # the last call that the process was asked to return or terminate
+        self._terminate_requested_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
-        self._leave_timer: asyncio.TimerHandle | None = None
-        with TaskProcess(supervisor, mark, "handler") as process:  # messages.py describes these connections.
-            process.add_answers(self.on_results, self.on_unreadable)
-            process.add_answers(self.on_notice, self.on_unreadable)
-            self._stream = process.add_requests()
-            self._control = process.add_packets()
-            self.page = SharedPage(process.add_file(SharedPage.make()))
-            process.at_close(self.page.close)
-            process.start(_start_message(mark, environment, supervisor), self, shares_output=True)
+        self._exit_timer: asyncio.TimerHandle | None = None
+        with TaskProcess(supervisor, name, "handler") as process:  # messages.py describes these connections.
+            process.add_reply_pipe(self.on_results, self.on_protocol_error)
+            process.add_reply_pipe(self.on_notice, self.on_protocol_error)
+            self._stream = process.add_request_socket()
+            self._control = process.add_packet_socket()
+            self.page = SharedPage(process.add_file(SharedPage.create_memfd()))
+            process.add_close_callback(self.page.close)
+            process.start(_start_message(name, environment, supervisor), self, shares_output=True)
         self._process = process
         self._shared_output = LoggedOutput(log, process.stdout, process.stderr) if setup.is_concurrent else None
         self._stream.send(encode(setup))
-        self._hang_detector = HangDetector(self._progress_if_start_is_due, self._on_hung)
+        self._hang_detector = HangDetector(self._pending_start_marker, self._on_hung)
 
     @property
     def status(self) -> int:
@@ -154,23 +154,23 @@ class Child:
         return self._last_sent_number + 1
 
     @property
-    def takes_calls(self) -> bool:
-        return self.is_ready and not self.is_leaving
+    def can_accept_calls(self) -> bool:
+        return self.is_ready and not self.is_retiring
 
     # -- Messages to the process ---------------------------------------------------------------------------------------
 
-    def send(self, begins: list[Begin]) -> None:
+    def send(self, requests: list[LaunchRequest]) -> None:
         """Queue calls in the process."""
         if self._shared_output is not None:
             self._shared_output.expect_output()
         calls: list[Call] = []
         inputs: dict[str, int] = {}  # this frame's descriptors, by path
         size = 0
-        for begin in begins:
+        for request in requests:
             self._last_sent_number += 1
-            self.outstanding[self._last_sent_number] = begin
-            spec = begin.spec
-            key = begin.key.without_signature
+            self.outstanding[self._last_sent_number] = request
+            spec = request.spec
+            key = request.key.without_signature
             memory_bytes = memory_limit(spec) if spec.resources else 0
             # Positional arguments, because this runs for every call.
             call = Call(
@@ -181,7 +181,7 @@ class Child:
                 spec.env,
                 spec.cwd,
                 spec.secrets,
-                spec.entry,
+                spec.array_task,
                 spec.many,
                 memory_bytes,
                 spec.labels,
@@ -197,24 +197,26 @@ class Child:
         if calls:
             self._stream.send(encode(calls), tuple(inputs.values()))
 
-    def take_back(self) -> None:
+    def recall_queued(self) -> None:
         """Ask the process to return all calls that it has not started."""
-        self._may_return_up_to = self._last_sent_number
-        self._send_control(TakeBack(self._last_sent_number))
+        self._returnable_up_to = self._last_sent_number
+        self._send_control(RecallCalls(self._last_sent_number))
 
     def terminate(self, number: int) -> None:
         """Ask the process to stop a call, and record the time of the first request for `has_ignored_terminate`."""
-        self._may_return_up_to = max(self._may_return_up_to, number)
-        if number not in self._end_requested_at:
-            self._end_requested_at = {
-                other: at for other, at in self._end_requested_at.items() if other in self.outstanding
+        self._returnable_up_to = max(self._returnable_up_to, number)
+        if number not in self._terminate_requested_at:
+            self._terminate_requested_at = {
+                other: requested_at
+                for other, requested_at in self._terminate_requested_at.items()
+                if other in self.outstanding
             }
-            self._end_requested_at[number] = time.monotonic()
+            self._terminate_requested_at[number] = time.monotonic()
         self._send_control(Terminate(number))
 
-    def has_ignored(self, number: int, for_s: float) -> bool:
+    def has_ignored_terminate(self, number: int, for_s: float) -> bool:
         """Whether the process has ignored `terminate` for `for_s` seconds despite not being busy with a call."""
-        waited_s = time.monotonic() - self._end_requested_at.get(number, math.inf)
+        waited_s = time.monotonic() - self._terminate_requested_at.get(number, math.inf)
         return waited_s >= for_s and self.page.last_started not in self.outstanding
 
     def kill(self, number: int | None = None) -> None:
@@ -233,20 +235,20 @@ class Child:
             self._memory_checked_at = now
             self._process.check_memory(limit_bytes)
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         """Let the process finish its calls and then exit.
 
         Call this again once its last call has finished: only then does the exit timeout start.
         """
-        if not self.is_leaving:
-            self.is_leaving = True
-            self._stream.end_sending()
-        if not self.outstanding and self._leave_timer is None:
-            self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
+        if not self.is_retiring:
+            self.is_retiring = True
+            self._stream.shutdown_write()
+        if not self.outstanding and self._exit_timer is None:
+            self._exit_timer = self._loop.call_later(EXIT_TIMEOUT_S, self.kill)
 
-    def written(self) -> WrittenOutput:
+    def last_call_output(self) -> WrittenOutput:
         """Return the output of the most recently started call."""
-        return read_written(self._process.stdout, self._process.stderr, *self.page.output_from)
+        return read_output_since(self._process.stdout, self._process.stderr, *self.page.output_offsets)
 
     def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
         """Return the actual offset and the next output of a call from `offset`, or None unless the call is running."""
@@ -254,24 +256,26 @@ class Child:
             return None
         is_stdout = stream == "stdout"
         descriptor = self._process.stdout if is_stdout else self._process.stderr
-        first = self.page.output_from[0 if is_stdout else 1]
-        start, data = read_kept(descriptor, first + offset, CHUNK_BYTES)
+        call_start = self.page.output_offsets[0 if is_stdout else 1]
+        start, data = read_past_hole(descriptor, call_start + offset, CHUNK_BYTES)
         # If this call just finished, the data may belong to a later one.
-        return (start - first, data) if self.page.last_started == number else None
+        return (start - call_start, data) if self.page.last_started == number else None
 
-    def _progress_if_start_is_due(self) -> int | None:
+    def _pending_start_marker(self) -> int | None:
         """Return the last started call's number if the next call is due to start, otherwise None. Feeds HangDetector.
 
         A process is not monitored while it is idle or running a call, however long that call takes.
         """
-        begun = self.page.last_started
-        first = next(iter(self.outstanding), 0)
-        return begun if first > begun else None
+        last_started = self.page.last_started
+        next_due = next(iter(self.outstanding), 0)
+        return last_started if next_due > last_started else None
 
     def _on_hung(self) -> None:
-        say(logging.WARNING, "a handler process is not accepting calls and is being replaced", process=self.pid)
+        log_runner_event(
+            logging.WARNING, "a handler process is not accepting calls and is being replaced", process=self.pid
+        )
         self.has_hung = True
-        self.is_leaving = True
+        self.is_retiring = True
         self.kill()
 
     def _send_control(self, message: ToProcess) -> None:
@@ -291,16 +295,16 @@ class Child:
             self.pid = ready.pid
             self._owner.on_ready(self, ready)
 
-    def on_unreadable(self) -> None:
+    def on_protocol_error(self) -> None:
         """Kill the process: a handler wrote to one of our pipes, so no further message can be trusted."""
-        self.is_leaving = True
+        self.is_retiring = True
         self.kill(None if self.setup.is_concurrent else self.page.last_started)
 
     def on_notice(self, frame: bytes) -> None:
         """Handle a frame from the notices pipe: log a record, or pass the event to the pool."""
         message = decode_to_pool.decode(frame)
-        if isinstance(message, Taken):
-            self._on_taken(message)
+        if isinstance(message, CallsReturned):
+            self._on_calls_returned(message)
         elif isinstance(message, RecycleRequested):
             self.wants_recycling = True
             self._owner.on_recycle_requested(self, message.is_urgent)
@@ -309,22 +313,22 @@ class Child:
         else:
             self._owner.on_progress_reported(self, message)
 
-    def _on_taken(self, taken: Taken) -> None:
+    def _on_calls_returned(self, returned: CallsReturned) -> None:
         """Hand the calls that the process returned back to the pool. Kill the process if they were not requested."""
-        if taken.last > self._may_return_up_to:  # Otherwise a call could bounce between processes forever.
-            self.on_unreadable()
+        if returned.last > self._returnable_up_to:  # Otherwise a call could bounce between processes forever.
+            self.on_protocol_error()
             return
-        numbers = [number for number in self.outstanding if taken.first <= number <= taken.last]
-        begins = [self.outstanding.pop(number) for number in numbers]
-        if begins:
-            self._owner.on_taken(self, begins)
+        numbers = [number for number in self.outstanding if returned.first <= number <= returned.last]
+        requests = [self.outstanding.pop(number) for number in numbers]
+        if requests:
+            self._owner.on_requeued(self, requests)
 
     # -- Exit ----------------------------------------------------------------------------------------------------------
 
-    def on_began(self, began: ProcessBegan) -> None:
+    def on_started(self, start_event: ProcessStarted) -> None:
         """No-op: the process is unusable until it sends Ready."""
 
-    def on_ended(self, ended: ProcessEnded) -> None:
+    def on_exited(self, ended: ProcessExited) -> None:
         """Handle the process's exit, as reported by the supervisor."""
         self._on_exit(Outcome(ended.outcome), decode_report(ended.report))
 
@@ -337,17 +341,17 @@ class Child:
         self._hang_detector.close()
         self.outcome = outcome
         self.report = report
-        self._process.read_rest()
+        self._process.drain_replies()
         if self._shared_output is not None:
             self._shared_output.close()
         if results := self.page.results():  # Results that the process did not send before it died.
             self._owner.on_done(self, results)
         self.step = self.page.step
-        words = self.written().stderr_tail[-STDERR_TAIL_BYTES:].decode(errors="replace").strip()
-        self.stderr_tail = report.error.message if report.error is not None else words
+        stderr_text = self.last_call_output().stderr_tail[-STDERR_TAIL_BYTES:].decode(errors="replace").strip()
+        self.stderr_tail = report.error.message if report.error is not None else stderr_text
         self._owner.on_exit(self)
-        if self._leave_timer is not None:
-            self._leave_timer.cancel()
+        if self._exit_timer is not None:
+            self._exit_timer.cancel()
         self._process.close()
 
 
@@ -358,7 +362,7 @@ def _open_once(path: str, opened: dict[str, int]) -> bool:
     try:
         opened[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:  # The handler also gets an error if it reads its inputs.
-        say(logging.ERROR, "cannot open the inputs of a call", reason=error.strerror)
+        log_runner_event(logging.ERROR, "cannot open the inputs of a call", reason=error.strerror)
         return False
     return True
 
@@ -366,5 +370,5 @@ def _open_once(path: str, opened: dict[str, int]) -> bool:
 def _start_message(name: str, environment: Mapping[str, str], supervisor: SupervisorClient) -> StartProcess:
     # The single-file executable has variables that point to its unpacked files. Other users cannot read those files,
     # so only a process of our own user gets the variables.
-    variables = dict(environment) if supervisor.is_for_others else subprograms.environment(environment)
+    variables = dict(environment) if supervisor.runs_tasks_as_other_user else subprograms.environment(environment)
     return StartProcess(name, encode(CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)))

@@ -16,19 +16,19 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slots_for
+from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slots_for_parts
 from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
-from taskd.worker.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
+from taskd.worker.runner.base import STARTED_AFTER_S, OnProgress, OutcomeBuffer, attempt_ended
 from taskd.worker.runner.handlers.child import Child, ChildOwner, OutputReader
 from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready, Setup
-from taskd.worker.runner.handlers.process_manager import ProcessManager, status_words
+from taskd.worker.runner.handlers.process_manager import ProcessManager, describe_status
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 # Minimum delay between canceling a call and killing its process. Otherwise `grace=0` would kill other users' calls.
 GRACE_S_MIN = 2.0
-IDLE_S = 60.0  # How often idle extra processes are retired.
+IDLE_CHECK_INTERVAL_S = 60.0  # How often idle extra processes are retired.
 
 
 class SentCall:
@@ -55,25 +55,27 @@ class ConcurrentCalls:
         start_child: Callable[[ChildOwner, Setup], Child],
         setup: Setup,
         on_progress: OnProgress,
-        ends: EndBuffer,
+        outcome_buffer: OutcomeBuffer,
         check_processes: Callable[[], None],
     ) -> None:
         self.processes = ProcessManager(lambda setup: start_child(self, setup), setup, 0)
         self._on_progress = on_progress
-        self._end_buffer = ends
+        self._outcome_buffer = outcome_buffer
         self._check_processes = check_processes
         self._parts_by_type: dict[str, int] = {}  # handler type -> parts of a process that one call uses
-        self._waiting_calls: deque[Begin] = deque()
+        self._waiting_calls: deque[LaunchRequest] = deque()
         self._sent_calls: dict[AttemptKey, SentCall] = {}
-        self._parts_taken: dict[Child, int] = {}
+        self._parts_in_use: dict[Child, int] = {}
         self._unreported_starts: list[AttemptKey] = []
         self._idle_check: asyncio.TimerHandle | None = None
 
-    async def reload(self, setup: Setup, step_s: float) -> bool:
+    async def reload(self, setup: Setup, step_timeout_s: float) -> bool:
         """Replace the processes once a new one has loaded the modules. Return whether they were replaced."""
-        return bool(self._parts_by_type) and await self.processes.reload(replace(setup, is_concurrent=True), step_s)
+        return bool(self._parts_by_type) and await self.processes.reload(
+            replace(setup, is_concurrent=True), step_timeout_s
+        )
 
-    def use(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[Begin]:
+    def adopt_handlers(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[LaunchRequest]:
         """Adopt the concurrent handlers from those that the pool's main ProcessManager has loaded.
 
         All processes are replaced, unless `is_reloaded` indicates that `reload` already did so. Running calls finish in
@@ -93,7 +95,7 @@ class ConcurrentCalls:
         """The types of the handlers with a concurrency above 1."""
         return self._parts_by_type
 
-    def takes(self, spec: TaskSpec) -> bool:
+    def can_run(self, spec: TaskSpec) -> bool:
         """Whether a task can share a process with other calls.
 
         Environment variables rule that out, except TASKD_INPUTS: a handler gets that path with its call instead.
@@ -102,20 +104,20 @@ class ConcurrentCalls:
             return False
         return not needs_own_process(replace(spec, env={}) if spec.env.keys() == {INPUTS_VARIABLE} else spec)
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         """Send these calls to processes with free capacity. The rest wait, unless no process can be started."""
-        self._waiting_calls += begins
+        self._waiting_calls += requests
         self._send_waiting()
         if self._waiting_calls:
             self._check_processes()
 
-    def take_waiting(self) -> list[Begin]:
+    def take_waiting(self) -> list[LaunchRequest]:
         """Remove and return the calls that have not been sent to a process."""
         waiting = list(self._waiting_calls)
         self._waiting_calls.clear()
         return waiting
 
-    def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+    def interrupt(self, key: AttemptKey, *, force: bool) -> None:
         """Cancel a call. With `force`, also kill its process if the call has not finished after GRACE_S_MIN.
 
         A call that is still waiting for a process is dropped, and an unknown call is ignored.
@@ -124,12 +126,12 @@ class ConcurrentCalls:
             if sent.cancelled_at is None:
                 sent.cancelled_at = time.monotonic()
                 sent.child.terminate(sent.number)
-            if by_force:
+            if force:
                 wait_s = sent.cancelled_at + GRACE_S_MIN - time.monotonic()
                 asyncio.get_running_loop().call_later(max(0.0, wait_s), self._kill, key)
-        for begin in [begin for begin in self._waiting_calls if begin.key == key]:
-            self._waiting_calls.remove(begin)
-            self._end_buffer.add(ended(key, Outcome.PREEMPTED, Report()))
+        for request in [request for request in self._waiting_calls if request.key == key]:
+            self._waiting_calls.remove(request)
+            self._outcome_buffer.add(attempt_ended(key, Outcome.PREEMPTED, Report()))
 
     def _kill(self, key: AttemptKey) -> None:
         if (sent := self._sent_calls.get(key)) is not None:
@@ -152,45 +154,45 @@ class ConcurrentCalls:
         The oldest process is filled first, so that a light load keeps few processes busy.
         """
         for child in self.processes.children:
-            batch: list[Begin] = []
-            taken = self._parts_taken.get(child, 0)
+            batch: list[LaunchRequest] = []
+            used_parts = self._parts_in_use.get(child, 0)
             while (
-                child.takes_calls
+                child.can_accept_calls
                 and self._waiting_calls
-                and taken + self._parts_by_type[self._waiting_calls[0].spec.type] <= SLOT_PARTS
+                and used_parts + self._parts_by_type[self._waiting_calls[0].spec.type] <= SLOT_PARTS
             ):
-                taken += self._parts_by_type[self._waiting_calls[0].spec.type]
+                used_parts += self._parts_by_type[self._waiting_calls[0].spec.type]
                 batch.append(self._waiting_calls.popleft())
             if batch:
-                self._parts_taken[child] = taken
+                self._parts_in_use[child] = used_parts
                 self._send(child, batch)
         if self._waiting_calls:
-            in_use = sum(parts for child, parts in self._parts_taken.items() if child.takes_calls)
+            in_use = sum(parts for child, parts in self._parts_in_use.items() if child.can_accept_calls)
             self.processes.keep_at_least(
-                slots_for(in_use + sum(self._parts_by_type[it.spec.type] for it in self._waiting_calls))
+                slots_for_parts(in_use + sum(self._parts_by_type[it.spec.type] for it in self._waiting_calls))
             )
             if self._idle_check is None:
-                self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
+                self._idle_check = asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL_S, self._retire_idle)
 
-    def _end_idle(self) -> None:
+    def _retire_idle(self) -> None:
         """Retire the idle processes left over from a burst, except the oldest. Recheck busy ones later."""
         self._idle_check = None
-        extra = [child for child in self.processes.children if child.takes_calls][1:]
+        extra = [child for child in self.processes.children if child.can_accept_calls][1:]
         for child in extra:
             if not child.outstanding:
                 self.processes.retire(child)
         if extra:
-            self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
+            self._idle_check = asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL_S, self._retire_idle)
 
-    def _send(self, child: Child, begins: list[Begin]) -> None:
+    def _send(self, child: Child, requests: list[LaunchRequest]) -> None:
         """Send calls to a process. They are reported as started after a short delay, unless they finish first."""
         first = child.next_number
-        child.send(begins)
+        child.send(requests)
         if not self._unreported_starts:
             asyncio.get_running_loop().call_later(STARTED_AFTER_S, self._report_started)
-        for number, begin in enumerate(begins, first):
-            self._sent_calls[begin.key] = SentCall(child, number, self._parts_by_type[begin.spec.type])
-            self._unreported_starts.append(begin.key)
+        for number, request in enumerate(requests, first):
+            self._sent_calls[request.key] = SentCall(child, number, self._parts_by_type[request.spec.type])
+            self._unreported_starts.append(request.key)
 
     def _report_started(self) -> None:
         started = [
@@ -211,27 +213,27 @@ class ConcurrentCalls:
 
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Report these calls as finished and reuse their capacity. Replace the process if a call requires it."""
-        child.has_started_well = True
+        child.has_started_successfully = True
         for call in done:
-            if (begin := child.outstanding.pop(call.number, None)) is not None:
-                self._parts_taken[child] -= self._sent_calls.pop(begin.key).parts
-                self._end_buffer.add(
-                    AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report)
+            if (request := child.outstanding.pop(call.number, None)) is not None:
+                self._parts_in_use[child] -= self._sent_calls.pop(request.key).parts
+                self._outcome_buffer.add(
+                    AttemptEnded(request.key, call.outcome, call.started_utc, call.ended_utc, call.report)
                 )
-        if not child.is_leaving and any(call.must_leave for call in done):
-            child.leave()
+        if not child.is_retiring and any(call.must_exit for call in done):
+            child.request_exit()
             self.processes.on_recycle_requested(child, is_urgent=False)  # There are no calls to recall.
-        if child.is_leaving and not child.outstanding:
-            child.leave()  # Start the exit timeout.
+        if child.is_retiring and not child.outstanding:
+            child.request_exit()  # Start the exit timeout.
         self._send_waiting()
 
-    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+    def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
         """Kill a process that returns calls, and mark them as outstanding again so that they fail with it.
 
         A concurrent process never sends CallsReturned, so a handler must have written to our pipe.
         """
-        for begin in begins:
-            child.outstanding[self._sent_calls[begin.key].number] = begin
+        for request in requests:
+            child.outstanding[self._sent_calls[request.key].number] = request
         child.kill()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
@@ -239,31 +241,36 @@ class ConcurrentCalls:
         self.processes.on_recycle_requested(child, is_urgent=False)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
-        for begin in child.outstanding.values():
-            if begin.key.fence == message.fence:
+        for request in child.outstanding.values():
+            if request.key.fence == message.fence:
                 self._on_progress(
-                    [AttemptStarted(begin.key, self._sent_calls[begin.key].started_utc, message.own_progress)], []
+                    [
+                        AttemptStarted(
+                            request.key, self._sent_calls[request.key].started_utc, message.sanitized_progress
+                        )
+                    ],
+                    [],
                 )
                 return
 
     def on_exit(self, child: Child) -> None:
         """Report the calls that died with the process, and have the process replaced."""
-        child.has_started_well |= bool(child.outstanding)  # It received calls, so this is not a start failure.
-        for begin in child.outstanding.values():
-            self._end_buffer.add(_ended_with_process(begin.key, self._sent_calls.pop(begin.key)))
+        child.has_started_successfully |= bool(child.outstanding)  # It received calls, so this is not a start failure.
+        for request in child.outstanding.values():
+            self._outcome_buffer.add(_outcome_after_process_exit(request.key, self._sent_calls.pop(request.key)))
         child.outstanding.clear()
-        self._parts_taken.pop(child, None)
+        self._parts_in_use.pop(child, None)
         self.processes.on_exit(child)
         self._send_waiting()
         self._check_processes()
 
 
-def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
+def _outcome_after_process_exit(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     """Build the outcome of a call whose shared process died: lost, unless the process hung before starting it."""
     child = sent.child
     if child.has_hung and sent.number > child.page.last_started:
-        return ended(key, Outcome.PREEMPTED, Report())  # The call never started.
+        return attempt_ended(key, Outcome.PREEMPTED, Report())  # The call never started.
     # The message omits the process's stderr, which may contain output from another user's call.
-    why = "was killed because a call did not stop" if child.killed_for else f"died: {status_words(child.status)}"
-    error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {why}")
-    return ended(key, Outcome.LOST, Report(error=error), sent.started_utc)
+    reason = "was killed because a call did not stop" if child.killed_for else f"died: {describe_status(child.status)}"
+    error = error_info(SHARED_PROCESS_FAILED, f"the process that it shared with other calls {reason}")
+    return attempt_ended(key, Outcome.LOST, Report(error=error), sent.started_utc)

@@ -15,17 +15,17 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from taskd.client.handler.declaration import Handler, enter, enter_secrets, take_progress
+from taskd.client.handler.declaration import Handler, set_current, set_secrets, take_progress
 from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, error_info
 from taskd.core.tasks.spec import encode as encode_report
 from taskd.protocol.messages import AttemptProgress
 from taskd.util.formats.limits import CONCURRENCY_MAX
-from taskd.util.ipc.frames import framed
+from taskd.util.ipc.frames import encode_frame
 from taskd.worker.runner.handlers.call_reader import CallReader
-from taskd.worker.runner.handlers.calls import new_runner
+from taskd.worker.runner.handlers.calls import new_asyncio_runner
 from taskd.worker.runner.handlers.forks import ForkGuard
-from taskd.worker.runner.handlers.hooks import awaited, entered_hooks
-from taskd.worker.runner.handlers.loading import described, load_application
+from taskd.worker.runner.handlers.hooks import await_handler, entered_hooks
+from taskd.worker.runner.handlers.loading import describe_handlers, load_application
 from taskd.worker.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Call,
@@ -39,14 +39,20 @@ from taskd.worker.runner.handlers.messages import (
     decode_to_process,
     encode,
 )
-from taskd.worker.runner.handlers.outcomes import Terminated, UnusableResult, asks_to_exit, failure_of, result_json
+from taskd.worker.runner.handlers.outcomes import (
+    Terminated,
+    UnusableResult,
+    describe_failure,
+    is_exit_request,
+    result_json,
+)
 from taskd.worker.runner.handlers.pool_connection import PoolConnection
 from taskd.worker.runner.handlers.shared_memory import SharedPage
 from taskd.worker.runner.handlers.streams import StandardStreams
 from taskd.worker.runner.handlers.task_log import TaskLog
 
-REPORT_S = 0.25  # How often running calls report progress.
-BLOCKED_S = 1.0  # An event loop that has not run for this long counts as blocked.
+REPORT_INTERVAL_S = 0.25  # How often running calls report progress.
+BLOCKED_THRESHOLD_S = 1.0  # An event loop that has not run for this long counts as blocked.
 
 
 class RunningCall:
@@ -65,22 +71,24 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft_limit + CONCURRENCY_MAX, hard_limit), hard_limit))
     fork_guard = ForkGuard(pool)
-    handlers, problems = load_application(setup, page.enter)
-    page.enter("")
+    handlers, problems = load_application(setup, page.set_loading_step)
+    page.set_loading_step("")
     streams = StandardStreams()
     streams.flush()
-    pool.send_results(framed(encode(Ready(described(handlers), tuple(problems), os.getpid(), bool(problems)))))
-    with new_runner() as runner:
+    pool.send_results(
+        encode_frame(encode(Ready(describe_handlers(handlers), tuple(problems), os.getpid(), bool(problems))))
+    )
+    with new_asyncio_runner() as runner:
         loop = runner.get_loop()
         process = ConcurrentProcess(pool, page, handlers, setup, fork_guard, streams)
-        serving = loop.create_task(process.serve())
-        while not serving.done():
+        serve_task = loop.create_task(process.serve())
+        while not serve_task.done():
             try:
                 with fork_guard:
-                    loop.run_until_complete(serving)
+                    loop.run_until_complete(serve_task)
             except (SystemExit, KeyboardInterrupt) as error:
                 # If a call's asyncio task raises one of these, the loop stops. Only that call should fail.
-                process.is_exiting |= asks_to_exit(error)
+                process.is_exiting |= is_exit_request(error)
             except (RuntimeError, asyncio.CancelledError) as error:  # A call stopped the loop or canceled us.
                 _crash(error)
 
@@ -141,7 +149,7 @@ class ConcurrentProcess:
             running.is_terminated = call.number in self._terminated_early
             self._terminated_early.discard(call.number)
             self._last_number = call.number
-            self._page.begin(call.number, time.time(), stdout_from=0, stderr_from=0)
+            self._page.set_current_call(call.number, time.time(), stdout_from=0, stderr_from=0)
             calls.create_task(self._run_call(running)).add_done_callback(_exit_if_failed)
             self._has_calls.set()
 
@@ -165,37 +173,37 @@ class ConcurrentProcess:
         """Run one call and send its outcome to the pool."""
         call = running.call
         if self.is_exiting:  # The pool sent this call before it learned of the exit. It will rerun elsewhere.
-            self._report_end(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
+            self._send_outcome(call, Outcome.PREEMPTED, Report(), started_utc=0.0)
             return
         handler = self._handlers.get(call.type)  # A reload may have just removed it.
         running.task = asyncio.current_task()
-        enter(call.current)
-        enter_secrets(call.secrets)
+        set_current(call.current)
+        set_secrets(call.secrets)
         started_utc = time.time()
         try:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
-            self.is_exiting |= asks_to_exit(error)
+            self.is_exiting |= is_exit_request(error)
             if self._serve_task is not None and self._serve_task.cancelling():  # A call canceled all asyncio tasks.
                 _crash(error)
             # Reuse `error`, which is deleted after this block. Any other name would keep the call's frames alive.
             if running.is_terminated:
                 error = Terminated().with_traceback(error.__traceback__)
-            outcome, report = failure_of(error, handler)
+            outcome, report = describe_failure(error, handler)
             self._detect_blocked_loop()
             if running.is_terminated and running.was_blocked:
                 # Another call may have used up this call's time. Only an attempt in a dedicated process can tell.
-                why = "the process that it shared with other calls was blocked"
-                outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, why))
+                message = "the process that it shared with other calls was blocked"
+                outcome, report = Outcome.LOST, Report(error=error_info(SHARED_PROCESS_FAILED, message))
             self._log.report_failure(report)
-        self._report_end(call, outcome, report, started_utc)
+        self._send_outcome(call, outcome, report, started_utc)
 
-    def _report_end(self, call: Call, outcome: Outcome, report: Report, started_utc: float) -> None:
+    def _send_outcome(self, call: Call, outcome: Outcome, report: Report, started_utc: float) -> None:
         del self._running[call.number]
         self._flush_streams()
-        must_leave = self.is_exiting or self._has_abandoned_work
-        done = Done(call.number, outcome, started_utc, time.time(), encode_report(report), must_leave)
-        self._pool.send_results(framed(encode([done])))
+        must_exit = self.is_exiting or self._has_abandoned_work
+        done = Done(call.number, outcome, started_utc, time.time(), encode_report(report), must_exit)
+        self._pool.send_results(encode_frame(encode([done])))
 
     async def _call(self, handler: Handler | None, running: RunningCall) -> Any:
         if handler is None:
@@ -204,7 +212,7 @@ class ConcurrentProcess:
             raise Terminated
         with entered_hooks(), self._fork_guard:
             arguments, keywords = handler.parameters.bind(running.call.params)
-            value = await awaited(handler.function(*arguments, **keywords))
+            value = await await_handler(handler.function(*arguments, **keywords))
         if running.is_terminated:  # The handler swallowed the cancellation, but its work is incomplete.
             raise Terminated
         return value
@@ -212,7 +220,7 @@ class ConcurrentProcess:
     async def _report_periodically(self) -> None:
         """While calls are running, report their progress, and request replacement if the memory limit is exceeded."""
         while await self._has_calls.wait():
-            await asyncio.sleep(REPORT_S)
+            await asyncio.sleep(REPORT_INTERVAL_S)
             self._detect_blocked_loop()
             for fence, report in take_progress():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
@@ -222,12 +230,12 @@ class ConcurrentProcess:
             if not self._running:
                 self._has_calls.clear()
 
-    def _on_executor_done(self, waiting: asyncio.Future[Any]) -> None:
+    def _on_executor_done(self, future: asyncio.Future[Any]) -> None:
         """Mark this process for replacement if a call was canceled while waiting for `run_in_executor`.
 
         The thread itself cannot be canceled and may occupy the executor forever.
         """
-        self._has_abandoned_work |= waiting.cancelled()
+        self._has_abandoned_work |= future.cancelled()
 
     def _detect_blocked_loop(self) -> None:
         """Mark all running calls as `was_blocked` if the event loop stalled.
@@ -235,7 +243,7 @@ class ConcurrentProcess:
         While calls are running, this is called at least every REPORT_INTERVAL_S, so a much longer gap means a stall.
         """
         now = time.monotonic()
-        if now - self._loop_ran_at > BLOCKED_S:
+        if now - self._loop_ran_at > BLOCKED_THRESHOLD_S:
             for running in self._running.values():
                 running.was_blocked = True
         self._loop_ran_at = now
@@ -257,16 +265,16 @@ def _watch_executors(loop: asyncio.AbstractEventLoop, on_done: Callable[[asyncio
     run_in_executor = loop.run_in_executor
 
     def watched(executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        waiting = run_in_executor(executor, func, *args)
-        waiting.add_done_callback(on_done)
-        return waiting
+        future = run_in_executor(executor, func, *args)
+        future.add_done_callback(on_done)
+        return future
 
     loop.run_in_executor = watched  # type: ignore[method-assign, assignment]
 
 
-def _exit_if_failed(making: asyncio.Task[None]) -> None:
+def _exit_if_failed(call_task: asyncio.Task[None]) -> None:
     """Exit the process if a call failed to report its outcome."""
-    if not making.cancelled() and (error := making.exception()) is not None:
+    if not call_task.cancelled() and (error := call_task.exception()) is not None:
         _crash(error)
 
 

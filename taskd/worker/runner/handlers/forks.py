@@ -29,7 +29,7 @@ class ForkGuard:
             return
         code = 1
         with contextlib.suppress(BaseException):  # The child may have closed its streams, but must exit anyway.
-            code = _report_end(error)
+            code = _report_exit(error)
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
@@ -41,7 +41,7 @@ class ForkGuard:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def _report_end(error: BaseException | None) -> int:
+def _report_exit(error: BaseException | None) -> int:
     """Print what Python prints when a program exits with this exception, and return its exit code."""
     if error is None:
         return 0

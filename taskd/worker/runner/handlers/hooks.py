@@ -44,12 +44,12 @@ def fresh_connections() -> Iterator[None]:
         django_support.close_old_connections()
 
 
-async def awaited(coroutine: Coroutine[Any, Any, Any]) -> Any:
+async def await_handler(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await an async handler, with dedicated database connections if the application uses Django.
 
     This function's frame also marks where the handler's traceback starts.
     """
     if not django_support.is_in_use():
         return await coroutine
-    async with django_support.own_connections():
+    async with django_support.isolated_connections():
         return await coroutine

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was canceled but not awaited.
 SETTLE_POLL_S = 0.005
-CANCEL_S = 2.0  # Time for the `finally` blocks of canceled asyncio tasks.
+CANCEL_TIMEOUT_S = 2.0  # Time for the `finally` blocks of canceled asyncio tasks.
 NAMES_MAX = 5  # per warning
 _LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
 # These modules identify the helper processes that multiprocessing and joblib start once per program.
@@ -33,23 +33,23 @@ class LeftoverProcesses:
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._shim_pid = os.getppid()
-        self._kept = {self._pid, *self._children_and_orphans()}
+        self._exempt_pids = {self._pid, *self._children_and_orphans()}
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
         """Return the names of the leftover processes that are still running after SETTLE_S."""
         if not self._may_exist():
             return []
-        give_up_at = time.monotonic() + SETTLE_S
-        while (pids := self._find()) and time.monotonic() < give_up_at:
+        deadline = time.monotonic() + SETTLE_S
+        while (pids := self._find()) and time.monotonic() < deadline:
             time.sleep(SETTLE_POLL_S)
         return [process_tree.name_of(pid) for pid in pids]
 
     def terminate(self) -> None:
         """Send SIGTERM to the leftover processes and their descendants."""
         pids = self._find()
-        below = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
-        process_tree.signal_groups(pids + below, signal.SIGTERM)
+        descendants = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
+        process_tree.signal_groups(pids + descendants, signal.SIGTERM)
 
     def _may_exist(self) -> bool:
         """Whether this process has a child, or has reaped one (which may have left an orphan) since the last check.
@@ -66,12 +66,12 @@ class LeftoverProcesses:
 
     def _find(self) -> list[int]:
         """Return the PIDs of running leftover processes. Process pool workers and helpers are permanently exempt."""
-        pids = self._children_and_orphans() - self._kept
+        pids = self._children_and_orphans() - self._exempt_pids
         if not pids:
             return []
-        self._kept |= pids & _pool_workers()
-        self._kept |= {pid for pid in pids if _is_helper(pid)}
-        return [pid for pid in pids - self._kept if process_tree.is_running(pid)]
+        self._exempt_pids |= pids & _pool_workers()
+        self._exempt_pids |= {pid for pid in pids if _is_helper(pid)}
+        return [pid for pid in pids - self._exempt_pids if process_tree.is_running(pid)]
 
     def _children_and_orphans(self) -> set[int]:
         """Return the children of this process and of its shim, which adopts orphaned descendants."""
@@ -88,19 +88,19 @@ class LeftoverTasks:
         self._asyncio = asyncio
         self._loop = loop
         self._handler_packages = handler_packages
-        self._kept: set[asyncio.Task[Any]] = set()
+        self._exempt_tasks: set[asyncio.Task[Any]] = set()
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
         """Return the tasks that are still running after SETTLE_S, except those passed to `keep`."""
         # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
         if has_failed:
             self._loop.run_until_complete(self._asyncio.sleep(0))
-        if tasks := self._asyncio.all_tasks(self._loop) - self._kept:
+        if tasks := self._asyncio.all_tasks(self._loop) - self._exempt_tasks:
             self._wait(tasks, SETTLE_S)
-            return self._asyncio.all_tasks(self._loop) - self._kept
+            return self._asyncio.all_tasks(self._loop) - self._exempt_tasks
         return tasks
 
-    def is_of_library(self, task: asyncio.Task[Any]) -> bool:
+    def is_library_task(self, task: asyncio.Task[Any]) -> bool:
         """Whether the task's coroutine belongs to an installed library, such as a connection pool."""
         frame = getattr(task.get_coro(), "cr_frame", None)
         if frame is None:  # The coroutine is compiled, for example with Cython.
@@ -111,13 +111,13 @@ class LeftoverTasks:
 
     def keep(self, tasks: set[asyncio.Task[Any]]) -> None:
         """Let these tasks continue during later calls."""
-        self._kept = {task for task in self._kept | tasks if not task.done()}
+        self._exempt_tasks = {task for task in self._exempt_tasks | tasks if not task.done()}
 
     def cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
         """Cancel these tasks and wait up to CANCEL_TIMEOUT_S for them to finish."""
         for task in tasks:
             task.cancel()
-        self._wait(tasks, CANCEL_S)
+        self._wait(tasks, CANCEL_TIMEOUT_S)
 
     def _wait(self, tasks: set[asyncio.Task[Any]], timeout_s: float) -> None:
         self._loop.run_until_complete(self._asyncio.wait(tasks, timeout=timeout_s))
@@ -126,15 +126,15 @@ class LeftoverTasks:
 def processes_warning(names: list[str]) -> str:
     """Return the warning for a call that left these processes running."""
     return (
-        f"the handler left processes behind, which were terminated together with its process: {_listed(names)}. "
+        f"the handler left processes behind, which were terminated together with its process: {_format_names(names)}. "
         "Wait for them in the handler, or start them when the module is imported"
     )
 
 
-def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
+def tasks_warning(tasks: set[asyncio.Task[Any]], *, should_keep: bool) -> str:
     """Return the warning for a call that left these asyncio tasks running."""
-    names = _listed([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
-    if are_kept:
+    names = _format_names([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
+    if should_keep:
         return (
             f"the handler left asyncio tasks of a library behind, which run only during later async calls: {names}. "
             "That is normal for a connection pool. If they have work to do, await them"
@@ -150,7 +150,7 @@ def terminate_descendants() -> None:
     process_tree.signal_groups(process_tree.descendants(), signal.SIGTERM)
 
 
-def _listed(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     return ", ".join(sorted(set(names))[:NAMES_MAX])
 
 

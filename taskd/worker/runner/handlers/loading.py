@@ -9,15 +9,15 @@ import os
 import sys
 from collections.abc import Callable
 
-from taskd.client.handler.declaration import Handler, LoadProblem, load
-from taskd.core.tasks.spec import encodable
+from taskd.client.handler.declaration import Handler, LoadFailure, load
+from taskd.core.tasks.spec import escape_surrogates
 from taskd.protocol.messages import HandlerBackoff, HandlerInfo
 from taskd.worker.runner.handlers.leftovers import terminate_descendants
 from taskd.worker.runner.handlers.messages import Setup
 from taskd.worker.runner.handlers.task_log import lower_root_level
 
 
-def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
+def load_application(setup: Setup, on_step: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadFailure]]:
     """Prepare this process for the application and import its modules. Return the handlers and load problems.
 
     `on_step` is called with the name of each loading step, so that the pool knows which one crashed or hung.
@@ -31,27 +31,27 @@ def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[d
     # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
     atexit.register(terminate_descendants)
     lower_root_level()
-    handlers, problems = load(setup.modules, setup.skipped, entering)
+    handlers, problems = load(setup.modules, setup.skipped, on_step)
     # The loaded objects live as long as the process, so the garbage collector can skip them.
     gc.collect()
     gc.freeze()
-    return handlers, [LoadProblem(*map(encodable, problem)) for problem in problems]
+    return handlers, [LoadFailure(*map(escape_surrogates, problem)) for problem in problems]
 
 
-def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
+def describe_handlers(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
     """Return the handler descriptions that the worker advertises, sorted by type."""
-    return tuple(_info(handler) for _, handler in sorted(handlers.items()))
+    return tuple(_describe_handler(handler) for _, handler in sorted(handlers.items()))
 
 
-def _info(handler: Handler) -> HandlerInfo:
+def _describe_handler(handler: Handler) -> HandlerInfo:
     backoff = None
-    if (given := handler.backoff) is not None:
-        backoff = HandlerBackoff(given["initial"], given["factor"], given["max"], given["jitter"])
+    if (declared := handler.backoff) is not None:
+        backoff = HandlerBackoff(declared["initial"], declared["factor"], declared["max"], declared["jitter"])
     return HandlerInfo(
         handler.type,
         handler.parameters.schema,
-        encodable(handler.summary),
-        encodable(handler.version),
+        escape_surrogates(handler.summary),
+        escape_surrogates(handler.version),
         handler.retries,
         timeout_s=handler.timeout_s,
         queue=handler.queue,

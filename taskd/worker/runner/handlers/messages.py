@@ -15,8 +15,8 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
-from taskd.client.handler.declaration import Current, LoadProblem
-from taskd.core.tasks.spec import Entry
+from taskd.client.handler.declaration import Current, LoadFailure
+from taskd.core.tasks.spec import ArrayTask
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
@@ -41,7 +41,7 @@ class Ready(Struct, array_like=True, frozen=True):
     """The first message from a process: its handlers, load errors and PID."""
 
     handlers: tuple[HandlerInfo, ...]
-    problems: tuple[LoadProblem, ...]
+    problems: tuple[LoadFailure, ...]
     pid: int
     has_failed_steps: bool = False  # whether any of the problems is a failed loading step
 
@@ -56,15 +56,15 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     env: dict[str, str]
     cwd: str
     secrets: dict[str, str]
-    entry: Entry | None = None
+    array_task: ArrayTask | None = None
     many: bool = False  # `params` is a list with the params of several calls.
     memory_bytes: int = 0  # memory limit; 0 for none
     labels: dict[str, str] = {}
-    brings_inputs: bool = False  # The frame's next descriptor is the file that TASKD_INPUTS refers to in `env`.
+    has_inputs_descriptor: bool = False  # The frame's next descriptor is the file that TASKD_INPUTS refers to in `env`.
 
     def current(self) -> Current:
         """Return the information about this call that is exposed to the handler."""
-        index, item = (self.entry.number, self.entry.item) if self.entry is not None else (None, "")
+        index, item = (self.array_task.index, self.array_task.item) if self.array_task is not None else (None, "")
         inputs_file = self.env.get(INPUTS_VARIABLE, "")
         return Current(
             self.key.task_text, self.key.number, self.key.fence, index, item, inputs_file, self.type, self.labels
@@ -80,14 +80,14 @@ class Done(Struct, array_like=True, frozen=True, gc=False):
     ended_utc: float
     report: bytes
     # A shared process wants no more calls. A separate notice could arrive after the next call has been sent.
-    must_leave: bool = False
+    must_exit: bool = False
 
 
 class Control(Struct, array_like=True, frozen=True, tag=str.lower):
     """A message on the control socket, or a notice."""
 
 
-class TakeBack(Control, frozen=True):
+class RecallCalls(Control, frozen=True):
     """Asks the process to return all unstarted calls up to number `last`, including those still in transit."""
 
     last: int
@@ -102,7 +102,7 @@ class Terminate(Control, frozen=True):
     number: int
 
 
-class Taken(Control, frozen=True):
+class CallsReturned(Control, frozen=True):
     """The process has not started the calls from `first` to `last`, and never will.
 
     Sent in response to RecallCalls, and to Terminate for an unstarted call.
@@ -125,7 +125,7 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
     progress: AttemptProgress
 
     @property
-    def own_progress(self) -> AttemptProgress:
+    def sanitized_progress(self) -> AttemptProgress:
         """Only the fraction and text of the progress.
 
         The process is not trusted with the other fields: by reporting a phase, it could suspend its time limit.
@@ -146,8 +146,8 @@ class Logged(Control, frozen=True):
     handler: str
 
 
-ToProcess = TakeBack | Terminate
-ToPool = Taken | RecycleRequested | ProgressReported | Logged
+ToProcess = RecallCalls | Terminate
+ToPool = CallsReturned | RecycleRequested | ProgressReported | Logged
 
 encode = msgspec.msgpack.Encoder().encode
 decode_setup = msgspec.msgpack.Decoder(Setup).decode

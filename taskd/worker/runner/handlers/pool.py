@@ -34,24 +34,24 @@ from heapq import heapify, heapreplace
 
 from msgspec.structs import replace
 
-from taskd.client.handler.declaration import LoadProblem
-from taskd.core.effects import Begin
+from taskd.client.handler.declaration import LoadFailure
+from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import MEMORY_FULL, Outcome, Report, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.worker.runner.base import (
     STARTED_AFTER_S,
-    EndBuffer,
     OnProgress,
+    OutcomeBuffer,
     WorkerContext,
-    ended,
+    attempt_ended,
     handler_environment,
-    not_started,
-    say,
+    log_runner_event,
+    spawn_failed,
 )
 from taskd.worker.runner.handlers.child import Child, ChildOwner, OutputReader, memory_limit
 from taskd.worker.runner.handlers.concurrent_calls import ConcurrentCalls
 from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready, Setup
-from taskd.worker.runner.handlers.process_manager import ProcessManager, end_of, status_words
+from taskd.worker.runner.handlers.process_manager import ProcessManager, describe_exit, describe_status
 from taskd.worker.runner.handlers.worker_log import HandlerLog
 from taskd.worker.runner.output.output import POLL_S_MAX
 from taskd.worker.runner.output.retention import Stream
@@ -59,10 +59,10 @@ from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.shim_messages import out_of_memory
 
-CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
+MONITOR_INTERVAL_S = STARTED_AFTER_S  # Interval between checks of busy processes.
 STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
 STUCK_LOAD = 1000  # When choosing a process, a stuck call counts as this many calls.
-UNANSWERED_S = 5.0  # A process is killed if it neither starts nor returns a call that is being killed.
+TERMINATE_TIMEOUT_S = 5.0  # A process is killed if it neither starts nor returns a call that is being killed.
 START_SHARE_MAX = 0.01
 # Timeouts for one loading step, such as importing a module. A step that exceeds the first is skipped until the other
 # handlers are available, and then retried with the second.
@@ -93,20 +93,20 @@ class HandlerPool:
     ) -> None:
         self._context = context
         self._on_progress = on_progress
-        self._end_buffer = EndBuffer(on_progress)
+        self._outcome_buffer = OutcomeBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
         self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
         self._concurrent = ConcurrentCalls(
-            self._start_child, setup, on_progress, self._end_buffer, self._handle_unusable_processes
+            self._start_child, setup, on_progress, self._outcome_buffer, self._handle_unusable_processes
         )
         self._log = HandlerLog()
         self._load_lock = asyncio.Lock()
-        self._wanted_setup: Setup | None = None  # for the next reload
+        self._pending_setup: Setup | None = None  # for the next reload
         self._on_handlers_changed: Callable[[], object] = lambda: None
         self._offered_handlers: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
-        self._waiting_calls: list[Begin] = []  # calls waiting for a process to become ready
+        self._waiting_calls: list[LaunchRequest] = []  # calls waiting for a process to become ready
         # Calls that were sent to a process and must not start in another. The value is whether to kill the call.
         self._interrupted_calls: dict[AttemptKey, bool] = {}
         self._monitor_timer: asyncio.TimerHandle | None = None
@@ -120,12 +120,12 @@ class HandlerPool:
         return self._offered_handlers
 
     @property
-    def problems(self) -> tuple[LoadProblem, ...]:
+    def problems(self) -> tuple[LoadFailure, ...]:
         """Load errors, which are also logged."""
         return tuple(self._process_manager.problems)
 
     @property
-    def broken_code(self) -> tuple[LoadProblem, ...]:
+    def broken_code(self) -> tuple[LoadFailure, ...]:
         """Load errors for the modules now on disk, when an earlier version loaded successfully."""
         return tuple(self._process_manager.broken_code or self._concurrent.processes.broken_code)
 
@@ -152,17 +152,17 @@ class HandlerPool:
         """
         is_complete = False
         logged = self.problems
-        for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
+        for step_timeout_s in (LOAD_S_FIRST, LOAD_S_MAX):
             try:
-                is_complete = await self._process_manager.load(step_s)
+                is_complete = await self._process_manager.load(step_timeout_s)
             except OSError as error:
-                self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
+                self._process_manager.problems.append(LoadFailure("handler processes cannot be started", str(error)))
             # Log new problems, except after a slow first try with no configured modules, which usually just means a
             # slow machine.
-            if is_complete or step_s == LOAD_S_MAX or self._process_manager.setup.modules:
+            if is_complete or step_timeout_s == LOAD_S_MAX or self._process_manager.setup.modules:
                 for problem in self.problems:
                     if problem not in logged:
-                        say(logging.ERROR, "handlers are missing", reason=str(problem))
+                        log_runner_event(logging.ERROR, "handlers are missing", reason=str(problem))
                 logged = self.problems
             if self._process_manager.handlers != self._offered_handlers:
                 self._offer_loaded_handlers()
@@ -174,10 +174,10 @@ class HandlerPool:
 
         If the new code cannot be loaded, the old processes are kept and `broken_code` gives the reason.
         """
-        self._wanted_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
+        self._pending_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
         async with self._load_lock:
-            setup = self._wanted_setup
-            self._wanted_setup = None
+            setup = self._pending_setup
+            self._pending_setup = None
             if setup is None:
                 return  # Another reload applied the latest setup while this one waited for the lock.
             is_loaded, is_concurrent_loaded = await asyncio.gather(
@@ -186,15 +186,17 @@ class HandlerPool:
             if is_loaded:
                 self._offer_loaded_handlers(is_concurrent_loaded=is_concurrent_loaded)
                 if self.handlers:
-                    say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
+                    log_runner_event(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
             for problem in self.problems:
-                say(logging.ERROR, "handlers are missing", reason=str(problem))
+                log_runner_event(logging.ERROR, "handlers are missing", reason=str(problem))
             for problem in self.broken_code:
-                say(logging.ERROR, "cannot load the new handler code; keeping the old code", reason=str(problem))
+                log_runner_event(
+                    logging.ERROR, "cannot load the new handler code; keeping the old code", reason=str(problem)
+                )
 
     def _offer_loaded_handlers(self, *, is_concurrent_loaded: bool = False) -> None:
         """Offer the newly loaded handlers, and reroute the waiting concurrent calls accordingly."""
-        waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
+        waiting = self._concurrent.adopt_handlers(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
         if waiting:
             self.start(waiting)
@@ -205,85 +207,87 @@ class HandlerPool:
         Tasks for the other handlers then wait for the code to be fixed instead of failing here.
         """
         handlers = self._process_manager.handlers
-        if self._process_manager.lacks_code:
+        if self._process_manager.has_no_usable_code:
             handlers = ()
-        elif self._concurrent.processes.lacks_code:
+        elif self._concurrent.processes.has_no_usable_code:
             handlers = tuple(info for info in handlers if info.concurrency == 1)
         if handlers != self._offered_handlers:
             self._offered_handlers = handlers
             self._on_handlers_changed()
 
-    def stop_starting(self) -> None:
+    def stop_launching(self) -> None:
         """Requeue all unstarted calls, including future ones. Running calls continue."""
         self._is_stopping = True
-        self.give_back()
+        self.requeue_waiting()
         for child in self._process_manager.children:
             if child.outstanding:
-                child.take_back()
+                child.recall_queued()
 
-    def give_back(self) -> None:
+    def requeue_waiting(self) -> None:
         """Requeue the calls that are waiting for a process."""
         waiting = self._waiting_calls + self._concurrent.take_waiting()
         self._waiting_calls = []
-        for begin in waiting:
-            self._end_unstarted(begin)
+        for request in waiting:
+            self._requeue(request)
 
-    def try_again(self) -> None:
+    def retry_now(self) -> None:
         """Start the missing processes now, because the machine has recovered."""
-        self._process_manager.try_again()
-        self._concurrent.processes.try_again()
+        self._process_manager.retry_now()
+        self._concurrent.processes.retry_now()
 
     async def close(self) -> None:
         """Kill any running calls, report their outcomes, and release all resources."""
         self._is_closing = True
-        self.stop_starting()
+        self.stop_launching()
         await asyncio.gather(self._process_manager.close(), self._concurrent.processes.close())
         # These processes were killed but have not exited.
         for child in (*self._process_manager.children, *self._concurrent.processes.children):
-            for begin in child.outstanding.values():
-                problem = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
-                self._end_buffer.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
+            for request in child.outstanding.values():
+                error = error_info("Unkillable", f"process {child.pid} was killed but has not exited")
+                self._outcome_buffer.add(
+                    attempt_ended(request.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=error))
+                )
         if self._monitor_timer is not None:
             self._monitor_timer.cancel()
-        self._end_buffer.close()
+        self._outcome_buffer.close()
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
-    def start(self, begins: list[Begin]) -> None:
+    def start(self, requests: list[LaunchRequest]) -> None:
         """Queue these calls in the least loaded processes. An attempt is reported as started only when it runs."""
         if self._is_stopping:
-            for begin in begins:
-                self._end_unstarted(begin)
+            for request in requests:
+                self._requeue(request)
             return
         if self._concurrent.types:
-            begins = self._start_concurrent(begins)
-        children = [child for child in self._process_manager.children if child.takes_calls]
+            requests = self._start_concurrent(requests)
+        children = [child for child in self._process_manager.children if child.can_accept_calls]
         if not children:
-            self._waiting_calls += begins
+            self._waiting_calls += requests
             self._handle_unusable_processes()
             return
         if self._monitor_timer is None:
-            self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls)
+            self._monitor_timer = self._loop.call_later(MONITOR_INTERVAL_S, self._monitor_calls)
 
-        batches: dict[Child, list[Begin]] = {child: [] for child in children}
+        batches: dict[Child, list[LaunchRequest]] = {child: [] for child in children}
         # A heap with the least loaded process first. The index only breaks ties.
         loads = [
             (len(child.outstanding) + (STUCK_LOAD if child.is_stuck else 0), index, batches[child])
             for index, child in enumerate(children)
         ]
         heapify(loads)
-        for begin in begins:
+        for request in requests:
             load, index, batch = loads[0]
-            batch.append(begin)
+            batch.append(request)
             heapreplace(loads, (load + 1, index, batch))
         for child, batch in batches.items():
             if batch:
                 child.send(batch)
 
-    def _start_concurrent(self, begins: list[Begin]) -> list[Begin]:
+    def _start_concurrent(self, requests: list[LaunchRequest]) -> list[LaunchRequest]:
         """Start the calls that can share a process, and return the others."""
-        self._concurrent.start([begin for begin in begins if self._concurrent.takes(begin.spec)])
-        return [begin for begin in begins if not self._concurrent.takes(begin.spec)]
+        self._concurrent.start([request for request in requests if self._concurrent.can_run(request.spec)])
+        return [request for request in requests if not self._concurrent.can_run(request.spec)]
 
     async def stream_output(
         self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
@@ -293,10 +297,10 @@ class HandlerPool:
         if read is None:
             return
         if offset < 0:
-            offset = max(0, _size_of(read) + offset)
+            offset = max(0, _output_size(read) + offset)
         yield offset, b""
-        while (found := read(offset)) is not None:
-            start, data = found
+        while (chunk := read(offset)) is not None:
+            start, data = chunk
             if data:
                 yield start, data
                 offset = start + len(data)
@@ -309,86 +313,88 @@ class HandlerPool:
         """Return a reader for this attempt's output, or None if no process is running it."""
         for child in self._process_manager.children:
             number = child.page.last_started
-            begin = child.outstanding.get(number)
-            if begin is not None and (begin.key.task_id, begin.key.number) == (task_id, attempt):
+            request = child.outstanding.get(number)
+            if request is not None and (request.key.task_id, request.key.number) == (task_id, attempt):
                 return partial(child.read_output, number, stream)
         return None
 
-    def take_back(self, keys: Collection[AttemptKey]) -> None:
+    def recall(self, keys: Collection[AttemptKey]) -> None:
         """Requeue those of these calls that are still queued. Running calls continue."""
         for child in self._process_manager.children:
-            found = [begin.key for begin in child.outstanding.values() if begin.key in keys]
-            for key in found:
+            matching_keys = [request.key for request in child.outstanding.values() if request.key in keys]
+            for key in matching_keys:
                 self._interrupted_calls.setdefault(key, False)
-            if found:
-                child.take_back()
-        for begin in self._waiting_calls:
-            if begin.key in keys:
-                self._end_unstarted(begin)
-        self._waiting_calls = [begin for begin in self._waiting_calls if begin.key not in keys]
+            if matching_keys:
+                child.recall_queued()
+        for request in self._waiting_calls:
+            if request.key in keys:
+                self._requeue(request)
+        self._waiting_calls = [request for request in self._waiting_calls if request.key not in keys]
 
     def terminate(self, key: AttemptKey) -> None:
         """Interrupt a call. A queued call is dropped."""
-        self._interrupt(key, by_force=False)
+        self._interrupt(key, force=False)
 
     def kill(self, key: AttemptKey) -> None:
         """Kill the process of a call, with its descendants. A queued call is dropped."""
-        self._interrupt(key, by_force=True)
+        self._interrupt(key, force=True)
 
-    def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+    def _interrupt(self, key: AttemptKey, *, force: bool) -> None:
         """Stop a call wherever it is: in a shared process, in a regular one, or still waiting for a process.
 
         `force` kills a regular process only if it is running this call or ignores the request to drop it.
         """
-        self._concurrent.interrupt(key, by_force=by_force)
+        self._concurrent.interrupt(key, force=force)
         for child in self._process_manager.children:
-            for number, begin in child.outstanding.items():
-                if begin.key == key:
-                    self._interrupted_calls[key] = by_force or self._interrupted_calls.get(key, False)
-                    if by_force and (child.page.last_started == number or child.has_ignored(number, UNANSWERED_S)):
+            for number, request in child.outstanding.items():
+                if request.key == key:
+                    self._interrupted_calls[key] = force or self._interrupted_calls.get(key, False)
+                    if force and (
+                        child.page.last_started == number or child.has_ignored_terminate(number, TERMINATE_TIMEOUT_S)
+                    ):
                         child.kill(number)
                     else:  # The call may start before this message arrives, so `_monitor_calls` retries.
                         child.terminate(number)
                     return
-        for begin in self._waiting_calls:
-            if begin.key == key:
-                self._waiting_calls.remove(begin)
-                self._end_unstarted(begin)
+        for request in self._waiting_calls:
+            if request.key == key:
+                self._waiting_calls.remove(request)
+                self._requeue(request)
                 return
 
-    def _start_again(self, begins: list[Begin]) -> None:
+    def _redistribute(self, requests: list[LaunchRequest]) -> None:
         """Redispatch calls that a process returned, or had not started when it died."""
-        wanted: list[Begin] = []
-        for begin in begins:
-            if begin.key in self._interrupted_calls:
-                self._end_unstarted(begin)
+        still_needed: list[LaunchRequest] = []
+        for request in requests:
+            if request.key in self._interrupted_calls:
+                self._requeue(request)
             else:
-                wanted.append(begin)
-        if wanted:
-            self.start(wanted)
+                still_needed.append(request)
+        if still_needed:
+            self.start(still_needed)
 
     def _start_waiting(self) -> None:
         if self._waiting_calls:
-            begins = self._waiting_calls
+            requests = self._waiting_calls
             self._waiting_calls = []
-            self.start(begins)
+            self.start(requests)
 
     # -- Process events ------------------------------------------------------------------------------------------------
 
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Report these calls as finished, skipping any that were already reported."""
-        child.has_started_well = True
+        child.has_started_successfully = True
         outstanding = child.outstanding
-        add_end = self._end_buffer.add
-        unwanted = self._interrupted_calls
+        add_outcome = self._outcome_buffer.add
+        interrupted = self._interrupted_calls
         for call in done:
-            begin = outstanding.pop(call.number, None)
-            if begin is not None:
-                if unwanted:
-                    unwanted.pop(begin.key, None)
-                add_end(AttemptEnded(begin.key, call.outcome, call.started_utc, call.ended_utc, call.report))
-        if child.is_leaving and not outstanding:
-            child.leave()  # Start the exit timeout.
+            request = outstanding.pop(call.number, None)
+            if request is not None:
+                if interrupted:
+                    interrupted.pop(request.key, None)
+                add_outcome(AttemptEnded(request.key, call.outcome, call.started_utc, call.ended_utc, call.report))
+        if child.is_retiring and not outstanding:
+            child.request_exit()  # Start the exit timeout.
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """Start the waiting calls, now that a process has loaded its modules."""
@@ -397,80 +403,86 @@ class HandlerPool:
             self._handle_unusable_processes()
         self._start_waiting()
 
-    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+    def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
         """Redistribute the calls that a process returned unstarted."""
-        self._start_again(begins)
-        if child.is_leaving and not child.outstanding:
-            child.leave()  # Start the exit timeout.
+        self._redistribute(requests)
+        if child.is_retiring and not child.outstanding:
+            child.request_exit()  # Start the exit timeout.
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         self._process_manager.on_recycle_requested(child, is_urgent)
 
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """Forward a call's progress, unless the call has since finished."""
-        begin = child.outstanding.get(child.page.last_started)
-        if begin is not None and begin.key.fence == message.fence:
-            self._on_progress([AttemptStarted(begin.key, child.page.started_utc, message.own_progress)], [])
+        request = child.outstanding.get(child.page.last_started)
+        if request is not None and request.key.fence == message.fence:
+            self._on_progress([AttemptStarted(request.key, child.page.started_utc, message.sanitized_progress)], [])
 
     def on_exit(self, child: Child) -> None:
         """Handle a process exit: fail its current call, and move its queued calls to other processes."""
-        begun = child.page.last_started
-        culprit = child.outstanding.pop(begun, None)
+        last_started = child.page.last_started
+        culprit = child.outstanding.pop(last_started, None)
         if culprit is not None:
             self._interrupted_calls.pop(culprit.key, None)
-            self._end_buffer.add(self._ended_with_process(child, begun, culprit))
+            self._outcome_buffer.add(self._outcome_after_process_exit(child, last_started, culprit))
         elif child.has_hung:
             pass  # Already logged.
-        elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
+        elif child.is_retiring and child.status in (-signal.SIGALRM, -signal.SIGKILL):
             reason = "a non-daemon thread, an atexit hook or a call did not finish"
-            say(logging.INFO, "a handler process was killed while exiting", process=child.pid, reason=reason)
+            log_runner_event(
+                logging.INFO, "a handler process was killed while exiting", process=child.pid, reason=reason
+            )
         elif child.status != 0 and child.is_ready and not self._is_closing:
-            say(logging.WARNING, "an idle handler process exited", process=child.pid, reason=end_of(child))
-        lost_calls = [number for number in child.outstanding if number < begun]
+            log_runner_event(
+                logging.WARNING, "an idle handler process exited", process=child.pid, reason=describe_exit(child)
+            )
+        lost_calls = [number for number in child.outstanding if number < last_started]
         if culprit is not None or lost_calls:
-            child.has_started_well = True  # It ran calls, so this is not a start failure.
+            child.has_started_successfully = True  # It ran calls, so this is not a start failure.
         self._process_manager.on_exit(child)
         for number in lost_calls:
             # This call may have run and had its result lost in transit, so the attempt must not start again.
-            begin = child.outstanding.pop(number)
-            self._interrupted_calls.pop(begin.key, None)
+            request = child.outstanding.pop(number)
+            self._interrupted_calls.pop(request.key, None)
             lost = error_info("ProcessEnded", "the process that ran the handler died before its result arrived")
-            self._end_buffer.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
-        begins = list(child.outstanding.values())
+            self._outcome_buffer.add(attempt_ended(request.key, Outcome.LOST, Report(error=lost)))
+        requests = list(child.outstanding.values())
         child.outstanding.clear()
-        if begins:
-            self._start_again(begins)
+        if requests:
+            self._redistribute(requests)
         self._handle_unusable_processes()
 
     # -- Outcomes ------------------------------------------------------------------------------------------------------
 
-    def _ended_with_process(self, child: Child, number: int, begin: Begin) -> AttemptEnded:
+    def _outcome_after_process_exit(self, child: Child, number: int, request: LaunchRequest) -> AttemptEnded:
         """Build the outcome of the call that a process was running when it died.
 
         A kill meant for the previous call, or for that call's memory limit, can arrive late. This call is then not at
         fault and counts as lost.
         """
-        written = child.written()._asdict()
+        output = child.last_call_output()._asdict()
         started_utc = child.page.started_utc
         outcome = child.outcome
         error = child.report.error
         is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
         is_for_limit = outcome is Outcome.OOM and (error is None or error.type != MEMORY_FULL)
-        is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(begin.spec))
+        is_for_other_limit = is_for_limit and error != out_of_memory(memory_limit(request.spec))
         if is_for_other_call or is_for_other_limit:
             lost = error_info("ProcessKilled", "its process was killed while taskd was stopping another call")
-            return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_utc)
+            return attempt_ended(request.key, Outcome.LOST, Report(error=lost, **output), started_utc)
         if outcome is Outcome.OK:
             outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.
         if outcome not in (Outcome.LOST, Outcome.OOM):
-            error = error_info("ProcessEnded", f"the process that ran the handler died: {status_words(child.status)}")
-        report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **written)
-        return ended(begin.key, outcome, report, started_utc)
+            error = error_info(
+                "ProcessEnded", f"the process that ran the handler died: {describe_status(child.status)}"
+            )
+        report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **output)
+        return attempt_ended(request.key, outcome, report, started_utc)
 
-    def _end_unstarted(self, begin: Begin) -> None:
+    def _requeue(self, request: LaunchRequest) -> None:
         """Report an unstarted call as PREEMPTED, so that the leader requeues it."""
-        self._interrupted_calls.pop(begin.key, None)
-        self._end_buffer.add(ended(begin.key, Outcome.PREEMPTED, Report()))
+        self._interrupted_calls.pop(request.key, None)
+        self._outcome_buffer.add(attempt_ended(request.key, Outcome.PREEMPTED, Report()))
 
     def _handle_unusable_processes(self) -> None:
         """Update the offered handlers, and resolve the waiting calls for which no process will become ready.
@@ -480,27 +492,27 @@ class HandlerPool:
         """
         if not self._is_loading:
             self._update_offer()
-        if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
-            self.give_back()
+        if self._process_manager.has_no_usable_code or self._concurrent.processes.has_no_usable_code:
+            self.requeue_waiting()
             return
         if self._concurrent.processes.is_crash_looping:
-            for begin in self._concurrent.take_waiting():
-                self._end_buffer.add(
-                    not_started(begin.key, error_info("NoHandler", self._concurrent.processes.last_failure))
+            for request in self._concurrent.take_waiting():
+                self._outcome_buffer.add(
+                    spawn_failed(request.key, error_info("NoHandler", self._concurrent.processes.last_failure))
                 )
         if not self._process_manager.handlers:
             if self._is_loading:
                 return
-            why = "this worker has no handlers"
+            reason = "this worker has no handlers"
         elif self._process_manager.is_crash_looping:
-            why = self._process_manager.last_failure
+            reason = self._process_manager.last_failure
         else:
             return
-        kind = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
+        error_type = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
         waiting = self._waiting_calls
         self._waiting_calls = []
-        for begin in waiting:
-            self._end_buffer.add(not_started(begin.key, error_info(kind, why)))
+        for request in waiting:
+            self._outcome_buffer.add(spawn_failed(request.key, error_info(error_type, reason)))
 
     # -- Monitoring ----------------------------------------------------------------------------------------------------
 
@@ -509,46 +521,48 @@ class HandlerPool:
 
         Runs periodically while any process has calls.
         """
-        has_idle_process = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
+        has_idle_process = any(
+            child.can_accept_calls and not child.outstanding for child in self._process_manager.children
+        )
         started: list[AttemptStarted] = []
         has_calls = False
         for child in self._process_manager.children:
             number = child.page.last_started
-            begin = child.outstanding.get(number)
+            request = child.outstanding.get(number)
             has_calls |= bool(child.outstanding)
             child.is_stuck = False
-            if begin is None:
+            if request is None:
                 continue  # No call is running in this process.
-            began_utc = child.page.started_utc
-            running_s = time.time() - began_utc
+            started_utc = child.page.started_utc
+            running_s = time.time() - started_utc
             # After a clock step the start may be in the future, but the time limit must still apply.
             has_just_started = 0 <= running_s < STARTED_AFTER_S
-            if number != child.reported_as_started and not has_just_started:
-                child.reported_as_started = number
-                started.append(AttemptStarted(begin.key, began_utc))
-            if limit_bytes := memory_limit(begin.spec):
+            if number != child.last_reported_start and not has_just_started:
+                child.last_reported_start = number
+                started.append(AttemptStarted(request.key, started_utc))
+            if limit_bytes := memory_limit(request.spec):
                 child.check_memory(limit_bytes, running_s)
             if running_s >= STUCK_S:
                 child.is_stuck = True
                 if has_idle_process and len(child.outstanding) > 1:
-                    child.take_back()
+                    child.recall_queued()
 
-        for key, by_force in tuple(self._interrupted_calls.items()):
-            if by_force:
+        for key, force in tuple(self._interrupted_calls.items()):
+            if force:
                 self.kill(key)
-        self._monitor_timer = self._loop.call_later(CHECK_S, self._monitor_calls) if has_calls else None
+        self._monitor_timer = self._loop.call_later(MONITOR_INTERVAL_S, self._monitor_calls) if has_calls else None
         if started:
             self._on_progress(started, [])
 
     def _start_child(self, owner: ChildOwner, setup: Setup) -> Child:
         self._children_started += 1
-        mark = f"{self._context.worker}.{self._children_started}"
-        return Child(owner, self._supervisor, self._environment, mark, setup, log=self._log)
+        name = f"{self._context.worker}.{self._children_started}"
+        return Child(owner, self._supervisor, self._environment, name, setup, log=self._log)
 
 
-def _size_of(read: OutputReader) -> int:
+def _output_size(read: OutputReader) -> int:
     """Return the current size of a call's output by reading to its end."""
     size = 0
-    while (found := read(size)) is not None and found[1]:
-        size = found[0] + len(found[1])
+    while (chunk := read(size)) is not None and chunk[1]:
+        size = chunk[0] + len(chunk[1])
     return size

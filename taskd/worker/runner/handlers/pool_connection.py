@@ -9,7 +9,7 @@ import signal
 import socket
 import threading
 
-from taskd.util.ipc.frames import framed, write_all
+from taskd.util.ipc.frames import encode_frame, write_all
 from taskd.worker.runner.handlers.messages import Control, encode
 
 _ALL_SIGNALS = signal.valid_signals()
@@ -33,7 +33,7 @@ class PoolConnection:
         """Send a message from any thread, even during a call. Raises OSError."""
         if self._notices_fd < 0:  # Another thread may have held the lock at the fork.
             raise OSError(errno.EBADF, "a forked child is not connected to the pool")
-        frame = framed(encode(message))
+        frame = encode_frame(encode(message))
         with self._send_lock:
             if len(frame) <= select.PIPE_BUF:  # Writes of this size are atomic.
                 os.write(self._notices_fd, frame)

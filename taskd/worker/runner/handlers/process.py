@@ -22,26 +22,26 @@ from collections import deque
 from types import FrameType
 from typing import NoReturn
 
-from taskd.client.handler.declaration import LoadProblem, progress_reports, take_progress
+from taskd.client.handler.declaration import LoadFailure, progress_reports, take_progress
 from taskd.protocol.messages import AttemptProgress
-from taskd.util.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.util.ipc.frames import READ_BYTES, encode_frame, take_frames
 from taskd.util.system import linux
 from taskd.worker.runner.handlers.call_reader import CallReader
 from taskd.worker.runner.handlers.calls import CallRunner
 from taskd.worker.runner.handlers.forks import ForkGuard
-from taskd.worker.runner.handlers.loading import described, load_application
+from taskd.worker.runner.handlers.loading import describe_handlers, load_application
 from taskd.worker.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Call,
+    CallsReturned,
     Control,
     Done,
     Logged,
     ProgressReported,
     Ready,
+    RecallCalls,
     RecycleRequested,
     Setup,
-    TakeBack,
-    Taken,
     decode_setup,
     decode_to_process,
     encode,
@@ -52,16 +52,16 @@ from taskd.worker.runner.handlers.shared_memory import SharedPage
 from taskd.worker.runner.handlers.task_log import TaskLog
 from taskd.worker.runner.output.memory_capture import MemoryCapture
 
-FLUSH_S = 0.002  # Waking the daemon costs as much as ten short calls, so results are batched.
-SHORT_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.
-UNKNOWN_S = 0.01  # The assumed duration of a call whose type has not run yet.
+FLUSH_INTERVAL_S = 0.002  # Waking the daemon costs as much as ten short calls, so results are batched.
+SHORT_CALL_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.
+DEFAULT_ESTIMATE_S = 0.01  # The assumed duration of a call whose type has not run yet.
 TICK_S = 0.003  # The watcher's interval. A call that runs for a whole tick counts as slow.
-TICKS_AWAKE = 30  # The watcher sleeps after this many idle ticks.
-TICKS_PRINTED = 30  # Ticks between checks of a call's output size.
-TICKS_PROGRESS = 330  # Ticks between progress reports: about one second.
+IDLE_TICKS_BEFORE_SLEEP = 30  # The watcher sleeps after this many idle ticks.
+OUTPUT_CHECK_TICKS = 30  # Ticks between checks of a call's output size.
+PROGRESS_TICKS = 330  # Ticks between progress reports: about one second.
 TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
 MEMORY_CHECK_S = 0.1  # Interval between memory checks.
-EXIT_S = 2  # Time for atexit hooks and non-daemon threads when the process exits on its own.
+SHUTDOWN_TIMEOUT_S = 2  # Time for atexit hooks and non-daemon threads when the process exits on its own.
 _STATM = "/proc/self/statm"
 
 
@@ -69,23 +69,23 @@ class HandlerProcess:
     """The main loop and watcher thread of a sequential handler process."""
 
     def __init__(self, pool: PoolConnection, page: SharedPage) -> None:
-        self._began_at = time.monotonic()
+        self._started_at = time.monotonic()
         self._pool = pool
         self._page = page
         self._calls: deque[Call] = deque()  # not yet started
         # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
         self._calls_lock = threading.Lock()
         self._last_read_number = 0
-        self._given_back_up_to = 0  # Calls up to this number, including unread ones, were returned to the pool.
+        self._recalled_up_to = 0  # Calls up to this number, including unread ones, were returned to the pool.
         self._dropped_numbers: set[int] = set()  # Calls that were terminated before they were read.
         self._results_lock = threading.Lock()
         self._flushed_utc = 0.0
         self._estimated_call_s: dict[str, float] = {}  # How long calls take, by type.
         self._is_busy = False
-        self._watcher_sleeps = False
+        self._is_watcher_asleep = False
         self._wake_watcher_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._fork_guard = ForkGuard(pool)
-        self._is_leaving = False  # If set, the last result is not sent; the pool reads it from the shared page.
+        self._is_exiting = False  # If set, the last result is not sent; the pool reads it from the shared page.
         self._term_target = 0  # The number of the call that SIGTERM is meant for.
 
     def run(self, setup: Setup) -> None:
@@ -97,8 +97,8 @@ class HandlerProcess:
         for calls in filter(None, iter(CallReader(self._pool.stream).read, None)):
             self._enqueue(calls)
             self._is_busy = True
-            if self._watcher_sleeps:
-                self._watcher_sleeps = False
+            if self._is_watcher_asleep:
+                self._is_watcher_asleep = False
                 os.eventfd_write(self._wake_watcher_fd, 1)
             self._run_calls()
             self._is_busy = False
@@ -107,17 +107,17 @@ class HandlerProcess:
 
     def _prepare(self, setup: Setup) -> None:
         """Load the application, compute when this process should be replaced, and send Ready to the pool."""
-        loaded, problems = load_application(setup, self._page.enter)
+        loaded, problems = load_application(setup, self._page.set_loading_step)
         has_failed_steps = bool(problems)
         self._output_capture = MemoryCapture()
         log = TaskLog(self._send_record)
         logging.getLogger().addHandler(log)
         self._call_runner = CallRunner(loaded, problems, self._output_capture, log, self._fork_guard)
         self._output_capture.take()  # Discard output printed during import, which belongs to no call.
-        start_took_s = time.monotonic() - self._began_at
-        self._calls_made = 0
+        startup_s = time.monotonic() - self._started_at
+        self._calls_run = 0
         self._calls_max = setup.calls_max
-        self._recyclable_at = self._began_at + start_took_s / setup.start_share_max
+        self._recyclable_at = self._started_at + startup_s / setup.start_share_max
         self._statm_fd = os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         self._recycling_checked_utc = 0.0
@@ -131,10 +131,10 @@ class HandlerProcess:
                 f"handler processes use {memory_bytes} bytes after loading their modules, and the "
                 f"limit is {setup.memory_bytes_max}"
             )
-            problems.append(LoadProblem(text, "they are replaced when they use twice as much as at the start"))
-        self._page.enter("")
-        ready = Ready(described(loaded), tuple(problems), os.getpid(), has_failed_steps)
-        self._pool.send_results(framed(encode(ready)))
+            problems.append(LoadFailure(text, "they are replaced when they use twice as much as at the start"))
+        self._page.set_loading_step("")
+        ready = Ready(describe_handlers(loaded), tuple(problems), os.getpid(), has_failed_steps)
+        self._pool.send_results(encode_frame(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
@@ -142,11 +142,11 @@ class HandlerProcess:
         """Queue newly read calls, except those that the pool recalled or terminated while they were in transit."""
         with self._calls_lock:
             self._last_read_number = calls[-1].number
-            if self._dropped_numbers or calls[0].number <= self._given_back_up_to:
+            if self._dropped_numbers or calls[0].number <= self._recalled_up_to:
                 calls = [
                     call
                     for call in calls
-                    if call.number > self._given_back_up_to and call.number not in self._dropped_numbers
+                    if call.number > self._recalled_up_to and call.number not in self._dropped_numbers
                 ]
                 self._dropped_numbers = {number for number in self._dropped_numbers if number > self._last_read_number}
             self._calls.extend(calls)
@@ -156,7 +156,7 @@ class HandlerProcess:
         next_call = self._calls.popleft
         page = self._page
         capture = self._output_capture
-        make = self._call_runner.make
+        run_call = self._call_runner.run
         estimates_s = self._estimated_call_s
         ended_utc = time.time()
         while True:
@@ -164,29 +164,29 @@ class HandlerProcess:
                 call = next_call()
             except IndexError:
                 return
-            if call.memory_bytes and self._has_outgrown(call.memory_bytes):
+            if call.memory_bytes and self._has_outgrown_limit(call.memory_bytes):
                 self._exit_for_replacement()  # The pool moves the call to another process.
-            expected_s = estimates_s.get(call.type, UNKNOWN_S)
-            if expected_s > SHORT_S and page.has_results:
+            expected_s = estimates_s.get(call.type, DEFAULT_ESTIMATE_S)
+            if expected_s > SHORT_CALL_S and page.has_results:
                 self._flush(ended_utc)
 
             started_utc = time.time()
-            page.begin(call.number, started_utc, capture.stdout_from, capture.stderr_from)
+            page.set_current_call(call.number, started_utc, capture.stdout_start, capture.stderr_start)
             with self._fork_guard:  # Hooks can fork too.
-                outcome, report = make(call)
+                outcome, report = run_call(call)
             ended_utc = time.time()
-            took_s = ended_utc - started_utc
+            duration_s = ended_utc - started_utc
             # The estimate rises immediately and decays slowly, so that results rarely wait behind a long call.
-            estimates_s[call.type] = took_s if took_s > expected_s else expected_s * 0.8 + took_s * 0.2
+            estimates_s[call.type] = duration_s if duration_s > expected_s else expected_s * 0.8 + duration_s * 0.2
 
             done = encode(Done(call.number, outcome, started_utc, ended_utc, report))
-            if self._call_runner.must_leave:
+            if self._call_runner.must_exit:
                 self._exit_for_replacement(done)
             self._store_result(done)
-            self._calls_made += 1
+            self._calls_run += 1
             if progress_reports:
                 progress_reports.clear()
-            if ended_utc - self._flushed_utc > FLUSH_S or ended_utc < self._flushed_utc:
+            if ended_utc - self._flushed_utc > FLUSH_INTERVAL_S or ended_utc < self._flushed_utc:
                 self._flush(ended_utc)
 
     def _exit_for_replacement(self, last_result: bytes = b"") -> NoReturn:
@@ -198,26 +198,26 @@ class HandlerProcess:
         with self._results_lock:
             if self._page.has_results:
                 self._send_results()
-            self._is_leaving = True
+            self._is_exiting = True
             if last_result:
-                self._page.add(last_result)
+                self._page.add_result(last_result)
         self._send_notice(RecycleRequested(is_urgent=True))
         self._call_runner.processes.terminate()
         raise SystemExit(0)
 
-    def _has_outgrown(self, limit_bytes: int) -> bool:
+    def _has_outgrown_limit(self, limit_bytes: int) -> bool:
         """Whether earlier calls have pushed this process over the next call's memory limit.
 
         False if a fresh process would exceed the limit too, because a replacement would not help then.
         """
-        return self._calls_made > 0 and self._loaded_bytes <= limit_bytes < self._private_bytes()
+        return self._calls_run > 0 and self._loaded_bytes <= limit_bytes < self._private_bytes()
 
     def _store_result(self, item: bytes) -> None:
         """Add an encoded Done to the shared page. If the page is full, send its results first."""
         with self._results_lock:
-            if not self._page.add(item):
+            if not self._page.add_result(item):
                 self._send_results()
-                self._page.add(item)  # An empty page fits the longest report.
+                self._page.add_result(item)  # An empty page fits the longest report.
 
     def _flush(self, now_utc: float) -> None:
         """Send the pending results, and periodically check whether this process should be replaced.
@@ -228,7 +228,7 @@ class HandlerProcess:
             self._flushed_utc = now_utc
             if self._page.has_results:
                 self._send_results()
-        if self._calls_made >= self._calls_max or not 0 <= now_utc - self._recycling_checked_utc < MEMORY_CHECK_S:
+        if self._calls_run >= self._calls_max or not 0 <= now_utc - self._recycling_checked_utc < MEMORY_CHECK_S:
             self._check_recycling(now_utc)
 
     def _send_results(self) -> None:
@@ -236,7 +236,7 @@ class HandlerProcess:
             self._pool.send_results(self._page.frame())
         except OSError:
             os._exit(0)  # The pool is gone.
-        self._page.forget()
+        self._page.clear_results()
 
     def _check_recycling(self, now_utc: float) -> None:
         """Ask the pool to replace this process: urgently above the memory limit, or after enough calls and time."""
@@ -246,9 +246,7 @@ class HandlerProcess:
             self._is_recycling_urgent = True
             self._send_notice(RecycleRequested(is_urgent=True))
         elif (
-            not self._wants_recycling
-            and self._calls_made >= self._calls_max
-            and time.monotonic() >= self._recyclable_at
+            not self._wants_recycling and self._calls_run >= self._calls_max and time.monotonic() >= self._recyclable_at
         ):
             self._wants_recycling = True
             self._send_notice(RecycleRequested(is_urgent=False))
@@ -274,12 +272,12 @@ class HandlerProcess:
 
     # -- Signals -------------------------------------------------------------------------------------------------------
 
-    def _on_term(self, number: int, frame: FrameType | None) -> None:
+    def _on_term(self, signal_number: int, frame: FrameType | None) -> None:
         """Handle SIGTERM in the main thread. The watcher's signal targets one call; an external one stops any call."""
-        wanted = self._term_target
+        target = self._term_target
         self._term_target = 0
-        running = self._call_runner.running
-        if wanted and wanted != running:
+        running = self._call_runner.current_call
+        if target and target != running:
             return  # That call already finished.
         if not running:
             raise SystemExit(0)
@@ -297,7 +295,7 @@ class HandlerProcess:
         slow_ticks = 0
         idle_ticks = 0
         while True:
-            for descriptor, _ in poll.poll(None if self._watcher_sleeps else TICK_S * 1000):
+            for descriptor, _ in poll.poll(None if self._is_watcher_asleep else TICK_S * 1000):
                 if descriptor == self._wake_watcher_fd:
                     os.eventfd_read(self._wake_watcher_fd)
                 elif not self._handle_control():
@@ -305,10 +303,10 @@ class HandlerProcess:
 
             if not self._is_busy:
                 idle_ticks += 1
-                if idle_ticks > TICKS_AWAKE:
-                    self._watcher_sleeps = True
+                if idle_ticks > IDLE_TICKS_BEFORE_SLEEP:
+                    self._is_watcher_asleep = True
                     if self._is_busy:  # The main thread just became busy and may not wake us.
-                        self._watcher_sleeps = False
+                        self._is_watcher_asleep = False
                 continue
             idle_ticks = 0
 
@@ -322,11 +320,11 @@ class HandlerProcess:
         """While a slow call occupies the main thread: send earlier results, trim its output, and report progress."""
         if self._page.has_results:
             with self._results_lock:
-                if self._page.has_results and not self._is_leaving:
+                if self._page.has_results and not self._is_exiting:
                     self._send_results()
-        if tick % TICKS_PRINTED == 0:
-            self._output_capture.bound()
-        if tick % TICKS_PROGRESS == 0:
+        if tick % OUTPUT_CHECK_TICKS == 0:
+            self._output_capture.drop_excess()
+        if tick % PROGRESS_TICKS == 0:
             for fence, report in take_progress():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
 
@@ -336,29 +334,29 @@ class HandlerProcess:
         if not packet:
             return False
         message = decode_to_process.decode(packet)
-        if isinstance(message, TakeBack):
-            self._send_notice(self._give_back(message.last))
+        if isinstance(message, RecallCalls):
+            self._send_notice(self._return_unstarted(message.last))
         else:
             self._terminate(message.number)
         return True
 
-    def _give_back(self, last: int) -> Taken:
+    def _return_unstarted(self, last: int) -> CallsReturned:
         """Drop all unstarted calls up to number `last`, including unread ones, and return a notice with their range."""
         with self._calls_lock:
-            self._given_back_up_to = last
+            self._recalled_up_to = last
             first = self._last_read_number + 1
             try:
                 while True:  # From the right, because the main thread keeps taking calls from the left.
                     first = self._calls.pop().number
             except IndexError:
-                return Taken(first, last)
+                return CallsReturned(first, last)
 
     def _terminate(self, number: int) -> None:
         """Drop an unstarted call, or interrupt a running one: by cancellation if it is async, otherwise with
         SIGTERM.
         """
         if self._drop_if_unstarted(number):
-            self._send_notice(Taken(number, number))
+            self._send_notice(CallsReturned(number, number))
         else:
             self._interrupt_running_call(number)
 
@@ -379,7 +377,7 @@ class HandlerProcess:
     def _interrupt_running_call(self, number: int) -> None:
         """Cancel or signal a call as soon as its handler is running. No-op if the call has finished."""
         for _ in range(TERMINATE_TRIES):
-            if self._call_runner.running == number:
+            if self._call_runner.current_call == number:
                 if not self._call_runner.cancel(number):
                     self._term_target = number
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
@@ -421,5 +419,5 @@ def main(arguments: list[str]) -> None:
     except BaseException:
         # Python would wait forever for threads and atexit hooks. SIGALRM also kills C code that holds the GIL.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(EXIT_S)
+        signal.alarm(SHUTDOWN_TIMEOUT_S)
         raise

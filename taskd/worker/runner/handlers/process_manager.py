@@ -16,25 +16,25 @@ from functools import partial
 
 import msgspec
 
-from taskd.client.handler.declaration import LoadProblem
+from taskd.client.handler.declaration import LoadFailure
 from taskd.protocol.messages import HandlerInfo
-from taskd.worker.runner.base import say
+from taskd.worker.runner.base import log_runner_event
 from taskd.worker.runner.handlers.child import Child
 from taskd.worker.runner.handlers.messages import Ready, Setup
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
-SKIPPED_MAX = 100  # Give up loading after this many skipped steps.
+SKIPPED_STEPS_MAX = 100  # Give up loading after this many skipped steps.
 BACKOFF_S_MIN = 0.1  # The shortest delay after a failed start.
 BACKOFF_S_MAX = 30.0
 FAILURES_MAX = 3  # After this many consecutive failed starts, waiting calls fail.
-PROVED_S = 10.0  # A start counts as successful if the process lived this long or completed a call.
-LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
-CLOSE_S_MAX = 15.0
+HEALTHY_UPTIME_S = 10.0  # A start counts as successful if the process lived this long or completed a call.
+GRACEFUL_EXIT_S = 2.0  # Time for the exit hooks of idle processes when the pool closes.
+CLOSE_TIMEOUT_S = 15.0
 # A process that is not ready in time is replaced. The timeout doubles with each try, because many processes starting
 # together on a busy machine may need longer.
-START_S_FIRST = 60.0
-START_S_MAX = 480.0
-LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the loader.
+START_TIMEOUT_S_MIN = 60.0
+START_TIMEOUT_S_MAX = 480.0
+LOAD_RETRY_S = 2.0  # Retry interval while the machine cannot start the loader.
 
 
 class ProcessManager:
@@ -43,19 +43,19 @@ class ProcessManager:
     def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
-        self.problems: list[LoadProblem] = []  # load errors
-        self._timeout_problems: set[LoadProblem] = set()  # problems that a longer timeout may fix
+        self.problems: list[LoadFailure] = []  # load errors
+        self._timeout_problems: set[LoadFailure] = set()  # problems that a longer timeout may fix
         self.last_failure = ""  # why the last start failed
         self.is_machine_at_fault = False  # whether the machine caused that failure
         # Why the modules on disk cannot replace the loaded ones. Empty if they can.
-        self.broken_code: list[LoadProblem] = []
+        self.broken_code: list[LoadFailure] = []
         self.setup = setup
         self._start_child = start_child
         self._crashing_steps: tuple[str, ...] = ()  # loading steps that crash the process
         self._loader: Child | None = None  # the process that discovers which handlers exist
         self._reloaded_at: float | None = None  # monotonic start time of the last reload
-        self._wanted_count = count
-        self._start_timeout_s = START_S_FIRST
+        self._target_count = count
+        self._start_timeout_s = START_TIMEOUT_S_MIN
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # for processes that are not ready yet
         self._failed_start_count = 0  # consecutive failed starts
         self._is_respawn_enabled = (
@@ -67,16 +67,16 @@ class ProcessManager:
     @property
     def is_crash_looping(self) -> bool:
         """Whether no process accepts calls and starting one keeps failing."""
-        return self._failed_start_count >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
+        return self._failed_start_count >= FAILURES_MAX and not any(child.can_accept_calls for child in self.children)
 
     @property
-    def lacks_code(self) -> bool:
+    def has_no_usable_code(self) -> bool:
         """Whether no process accepts calls and new ones cannot import the handlers."""
-        return bool(self.broken_code) and not any(child.takes_calls for child in self.children)
+        return bool(self.broken_code) and not any(child.can_accept_calls for child in self.children)
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
-    async def load(self, step_s: float) -> bool:
+    async def load(self, step_timeout_s: float) -> bool:
         """Load all modules in one process to discover the handlers, then replace the other processes.
 
         A loading step that crashes the process is skipped from now on. A step that exceeds `step_timeout_s` is skipped
@@ -90,25 +90,25 @@ class ProcessManager:
             skipped = (*self._crashing_steps, *slow_steps)
             self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
             self.children.append(child)
-            is_in_time = await self._wait_for_loading(child, step_s)
+            has_met_deadline = await self._wait_for_loading(child, step_timeout_s)
             if self._loader is None:  # `on_ready` has adopted the loader's handlers.
                 break
 
             child.kill()
-            await self._wait_until(CLOSE_S_MAX, partial(self._is_ready_or_gone, child))
+            await self._wait_until(CLOSE_TIMEOUT_S, partial(self._is_ready_or_gone, child))
             self._loader = None
             if _is_machine_at_fault(child):  # The modules are not the cause.
-                await asyncio.sleep(LOAD_AGAIN_S)
+                await asyncio.sleep(LOAD_RETRY_S)
                 continue
 
             failed_step = child.step
-            self.problems.append(_why_not_loaded(child, None if is_in_time else step_s))
-            if not is_in_time:
+            self.problems.append(_load_failure(child, None if has_met_deadline else step_timeout_s))
+            if not has_met_deadline:
                 self._timeout_problems.add(self.problems[-1])
-            can_skip_step = failed_step and failed_step not in skipped and len(skipped) < SKIPPED_MAX
+            can_skip_step = failed_step and failed_step not in skipped and len(skipped) < SKIPPED_STEPS_MAX
             if not can_skip_step:
                 break
-            if is_in_time:
+            if has_met_deadline:
                 self._crashing_steps += (failed_step,)
             else:
                 slow_steps += (failed_step,)
@@ -116,9 +116,9 @@ class ProcessManager:
                 break  # The running processes already skip exactly these steps.
         if not self.handlers:
             await self.close()  # Without handlers, processes would only waste memory.
-        return is_in_time and not slow_steps
+        return has_met_deadline and not slow_steps
 
-    async def reload(self, setup: Setup, step_s: float) -> bool:
+    async def reload(self, setup: Setup, step_timeout_s: float) -> bool:
         """Reload the modules in a new process, which replaces the others once their calls have finished.
 
         Returns False and sets `broken_code` if the new process has problems that the old ones do not.
@@ -128,15 +128,15 @@ class ProcessManager:
         try:
             self._loader = child = self._start_child(setup)
         except OSError as error:
-            self.broken_code = [LoadProblem("handler processes cannot be started", str(error))]
+            self.broken_code = [LoadFailure("handler processes cannot be started", str(error))]
             return False
         self.children.append(child)
-        is_in_time = await self._wait_for_loading(child, step_s)
+        has_met_deadline = await self._wait_for_loading(child, step_timeout_s)
         if self._loader is not None:  # It died or timed out; otherwise `on_ready` would have cleared this.
             child.kill()
-            await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
+            await self._wait_until(CLOSE_TIMEOUT_S, lambda: child not in self.children)
             self._loader = None
-            self.broken_code = [_why_not_loaded(child, None if is_in_time else step_s)]
+            self.broken_code = [_load_failure(child, None if has_met_deadline else step_timeout_s)]
         if not self.handlers:
             await self.close()
         return not self.broken_code
@@ -147,19 +147,19 @@ class ProcessManager:
         self.handlers = loaded.handlers
         self.problems = list(loaded.problems)
         self.broken_code = []
-        self._wanted_count = count
+        self._target_count = count
         self._replace_others(setup, None)
 
     def keep_at_least(self, count: int) -> None:
         """Raise the target number of processes to `count`, and start the missing ones."""
-        self._wanted_count = max(self._wanted_count, count)
+        self._target_count = max(self._target_count, count)
         self._start_missing()
 
     def retire(self, child: Child) -> None:
         """Stop a process and reduce the target count by one."""
-        self._wanted_count = max(1, self._wanted_count - 1)
-        child.has_started_well = True
-        child.leave()
+        self._target_count = max(1, self._target_count - 1)
+        child.has_started_successfully = True
+        child.request_exit()
 
     async def close(self) -> None:
         """Let idle processes exit and kill the others. Returns when all have exited, or after a timeout."""
@@ -170,21 +170,21 @@ class ProcessManager:
             if child.outstanding or not child.is_ready:
                 child.kill()
             else:
-                child.leave()
-        if not await self._wait_until(LEAVE_S_MAX, lambda: not self.children):
+                child.request_exit()
+        if not await self._wait_until(GRACEFUL_EXIT_S, lambda: not self.children):
             for child in self.children:
                 child.kill()
-            await self._wait_until(CLOSE_S_MAX, lambda: not self.children)
+            await self._wait_until(CLOSE_TIMEOUT_S, lambda: not self.children)
 
-    async def _wait_for_loading(self, child: Child, step_s: float) -> bool:
+    async def _wait_for_loading(self, child: Child, step_timeout_s: float) -> bool:
         """Wait until the process is ready or has exited. Returns False if a loading step exceeds `step_timeout_s`."""
         step = ""
-        began_at = time.monotonic()
-        while not await self._wait_until(step_s / 10, partial(self._is_ready_or_gone, child)):
+        step_started_at = time.monotonic()
+        while not await self._wait_until(step_timeout_s / 10, partial(self._is_ready_or_gone, child)):
             if child.page.step != step:
                 step = child.page.step
-                began_at = time.monotonic()
-            elif time.monotonic() - began_at > step_s:
+                step_started_at = time.monotonic()
+            elif time.monotonic() - step_started_at > step_timeout_s:
                 return False
         return True
 
@@ -210,12 +210,14 @@ class ProcessManager:
         """
         self._children_changed.set()
         self._cancel_start_timer(child)
-        self._start_timeout_s = max(START_S_FIRST, min(2 * (time.monotonic() - child.started_at), START_S_MAX))
+        self._start_timeout_s = max(
+            START_TIMEOUT_S_MIN, min(2 * (time.monotonic() - child.started_at), START_TIMEOUT_S_MAX)
+        )
         if child is self._loader:
             self._loader = None
             self._on_loaded(child, ready)
             return
-        if child.is_leaving:
+        if child.is_retiring:
             return
 
         # A process started before the last reload may have read older files, and must not override the reload's result.
@@ -224,14 +226,14 @@ class ProcessManager:
         if missing_types:
             # The modules changed on disk. The exit counts as a failed start, so the start is retried later.
             if has_newest_code:
-                self.broken_code = _why_unusable(ready)
-            child.leave()
+                self.broken_code = _unusable_code_problems(ready)
+            child.request_exit()
             return
 
-        usable = [other for other in self.children if other.takes_calls]
+        usable = [other for other in self.children if other.can_accept_calls]
         replaced = next((other for other in usable if other.wants_recycling), None)
-        if replaced is not None and len(usable) > self._wanted_count:
-            replaced.leave()
+        if replaced is not None and len(usable) > self._target_count:
+            replaced.request_exit()
         if len(usable) == 1 and has_newest_code:
             self.broken_code = []  # No process with older code is left.
 
@@ -241,9 +243,9 @@ class ProcessManager:
         if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
         elif self._has_new_load_problem(ready) or has_lost_all_handlers:
-            self.broken_code = _why_unusable(ready)
-            child.has_started_well = True
-            child.leave()
+            self.broken_code = _unusable_code_problems(ready)
+            child.has_started_successfully = True
+            child.request_exit()
             return
         else:
             self.problems = list(ready.problems)
@@ -262,16 +264,17 @@ class ProcessManager:
         self.setup = setup
         for other in self.children:
             if other is not child:
-                other.has_started_well = True  # We are stopping this process, so its exit is not a failed start.
-                other.leave()
+                # We are stopping this process, so its exit is not a failed start.
+                other.has_started_successfully = True
+                other.request_exit()
         self._is_respawn_enabled = True
-        self.try_again()
+        self.retry_now()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         """Start a replacement. Unless `is_urgent`, the old process keeps working until the new one is ready."""
         if is_urgent:
-            child.leave()
-            child.take_back()
+            child.request_exit()
+            child.recall_queued()
         self._start_missing()
 
     def on_exit(self, child: Child) -> None:
@@ -281,15 +284,17 @@ class ProcessManager:
         self._children_changed.set()
         if not self._is_respawn_enabled or child is self._loader:
             return
-        if child.has_started_well or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
+        if child.has_started_successfully or (
+            time.monotonic() - child.started_at > HEALTHY_UPTIME_S and not self.broken_code
+        ):
             self._failed_start_count = 0
             self._start_missing()
         else:
             self._back_off(
-                f"handler processes exit before they can be used: {end_of(child)}", _is_machine_at_fault(child)
+                f"handler processes exit before they can be used: {describe_exit(child)}", _is_machine_at_fault(child)
             )
 
-    def try_again(self) -> None:
+    def retry_now(self) -> None:
         """Reset the backoff and start the missing processes immediately."""
         self._failed_start_count = 0
         if self._respawn_timer is not None:
@@ -300,10 +305,10 @@ class ProcessManager:
         """Start missing processes, one per iteration of the event loop, because each start blocks for a millisecond."""
         if not self._is_respawn_enabled or self._respawn_timer is not None:
             return
-        staying = [child for child in self.children if not child.is_leaving and child is not self._loader]
+        active = [child for child in self.children if not child.is_retiring and child is not self._loader]
         # A process that wants recycling keeps working until its successor is ready.
-        successors = 1 if any(child.wants_recycling for child in staying) else 0
-        if len(staying) >= self._wanted_count + successors:
+        successors = 1 if any(child.wants_recycling for child in active) else 0
+        if len(active) >= self._target_count + successors:
             return
         try:
             child = self._start_child(self.setup)
@@ -319,20 +324,20 @@ class ProcessManager:
     def _on_slow_start(self, child: Child, waited_s: float) -> None:
         """Kill a process that did not become ready in time, and double the timeout for the next one."""
         reason = f"{child.page.step or 'its start'} did not finish within {waited_s:.0f} s"
-        say(logging.WARNING, "a handler process did not become ready and is being replaced", reason=reason)
-        self._start_timeout_s = min(2 * waited_s, START_S_MAX)
-        child.has_started_well = True  # Waiting calls must not fail because of a possibly transient hang.
+        log_runner_event(logging.WARNING, "a handler process did not become ready and is being replaced", reason=reason)
+        self._start_timeout_s = min(2 * waited_s, START_TIMEOUT_S_MAX)
+        child.has_started_successfully = True  # Waiting calls must not fail because of a possibly transient hang.
         child.kill()
 
     def _cancel_start_timer(self, child: Child) -> None:
         if (timer := self._start_timers.pop(child, None)) is not None:
             timer.cancel()
 
-    def _back_off(self, why: str, is_machine_at_fault: bool) -> None:
+    def _back_off(self, reason: str, is_machine_at_fault: bool) -> None:
         """Record a failed start, and schedule the next try with exponential backoff."""
         self.is_machine_at_fault = is_machine_at_fault
         self._failed_start_count += 1
-        self.last_failure = why
+        self.last_failure = reason
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()
         delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failed_start_count, 16), BACKOFF_S_MAX)
@@ -344,34 +349,34 @@ class ProcessManager:
         self._start_missing()
 
 
-def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
+def _load_failure(child: Child, exceeded_s: float | None) -> LoadFailure:
     """Describe a process that died while loading the modules, or that exceeded the timeout `exceeded_s`."""
     step = child.step or "the start of handler processes"
     if exceeded_s is None:
-        return LoadProblem(f"{step} crashed its process", end_of(child))
-    return LoadProblem(f"{step} took more than {exceeded_s:g} s")
+        return LoadFailure(f"{step} crashed its process", describe_exit(child))
+    return LoadFailure(f"{step} took more than {exceeded_s:g} s")
 
 
-def _why_unusable(ready: Ready) -> list[LoadProblem]:
+def _unusable_code_problems(ready: Ready) -> list[LoadFailure]:
     """Explain why a newly loaded process cannot replace one with older code."""
     if ready.problems:
         return list(ready.problems)
     if ready.handlers:
-        return [LoadProblem("a handler has disappeared from the modules", "reload the worker")]
-    return [LoadProblem("the modules no longer have any handlers")]
+        return [LoadFailure("a handler has disappeared from the modules", "reload the worker")]
+    return [LoadFailure("the modules no longer have any handlers")]
 
 
 def _is_machine_at_fault(child: Child) -> bool:
     return child.report.error is not None and child.report.error.type == MACHINE_ERROR
 
 
-def end_of(child: Child) -> str:
+def describe_exit(child: Child) -> str:
     """Describe how a process exited, including the tail of its stderr."""
-    words = child.stderr_tail
-    return f"{status_words(child.status)}{': ' if words else ''}{words}"
+    stderr_tail = child.stderr_tail
+    return f"{describe_status(child.status)}{': ' if stderr_tail else ''}{stderr_tail}"
 
 
-def status_words(status: int) -> str:
+def describe_status(status: int) -> str:
     """Describe an exit code or a negated signal number."""
     if status >= 0:
         return f"it exited with code {status}"

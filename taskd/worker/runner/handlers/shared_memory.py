@@ -14,16 +14,17 @@ import os
 
 import msgspec
 
-from taskd.util.ipc.frames import HEAD_BYTES
+from taskd.util.ipc.frames import HEADER_BYTES
 from taskd.util.system import linux
 from taskd.worker.runner.handlers.messages import Done, decode_done
 
 PAGE_BYTES = 4 << 20  # Size of the mapping. Only the parts that were written use memory.
 # Indexes of eight-byte words.
-_BEGUN, _STARTED, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
+_CALL_NUMBER, _STARTED_UTC, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
 _WORDS = 8
-_ARRAY_HEAD = 5  # msgpack: 0xdd and a four-byte count.
-_ITEMS = _WORDS * 8 + HEAD_BYTES + _ARRAY_HEAD  # Results start here, leaving space for their frame's header.
+_ARRAY_HEADER_BYTES = 5  # msgpack: 0xdd and a four-byte count.
+# Results start here, leaving space for their frame's header.
+_ITEMS_OFFSET = _WORDS * 8 + HEADER_BYTES + _ARRAY_HEADER_BYTES
 _LENGTH_BITS = 32  # The count and length of the results share one word, so that they are updated atomically.
 _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 
@@ -38,7 +39,7 @@ class SharedPage:
         self._times = self._view[: _WORDS * 8].cast("d")
 
     @staticmethod
-    def make() -> int:
+    def create_memfd() -> int:
         """Create a new, empty page and return its descriptor. Raises OSError."""
         descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
         try:
@@ -59,24 +60,24 @@ class SharedPage:
 
     # -- Written by the process ----------------------------------------------------------------------------------------
 
-    def enter(self, step: str) -> None:
+    def set_loading_step(self, step: str) -> None:
         """Record the current loading step. An empty string means that loading is complete."""
         text = step.encode(errors="replace")[:1024]
-        self._memory[_ITEMS : _ITEMS + len(text)] = text
+        self._memory[_ITEMS_OFFSET : _ITEMS_OFFSET + len(text)] = text
         self._words[_STEP] = len(text)
 
-    def begin(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
+    def set_current_call(self, number: int, started_utc: float, stdout_from: int, stderr_from: int) -> None:
         """Record the call that is starting, and the offsets at which its output starts."""
         words = self._words
-        self._times[_STARTED] = started_utc
+        self._times[_STARTED_UTC] = started_utc
         words[_STDOUT] = stdout_from
         words[_STDERR] = stderr_from
-        words[_BEGUN] = number
+        words[_CALL_NUMBER] = number
 
-    def add(self, item: bytes) -> bool:
+    def add_result(self, item: bytes) -> bool:
         """Append a msgpack-encoded Done. Returns False if the page is full."""
         results = self._words[_RESULTS]
-        start = _ITEMS + (results & _LENGTH_MASK)
+        start = _ITEMS_OFFSET + (results & _LENGTH_MASK)
         stop = start + len(item)
         if stop > PAGE_BYTES:
             return False
@@ -95,12 +96,12 @@ class SharedPage:
         The length prefix and msgpack array header are written in place before the results.
         """
         count, length = divmod(self._words[_RESULTS], 1 << _LENGTH_BITS)
-        head = (length + _ARRAY_HEAD).to_bytes(HEAD_BYTES, "big") + b"\xdd" + count.to_bytes(4, "big")
-        start = _ITEMS - len(head)
-        self._memory[start:_ITEMS] = head
-        return self._view[start : _ITEMS + length]
+        header = (length + _ARRAY_HEADER_BYTES).to_bytes(HEADER_BYTES, "big") + b"\xdd" + count.to_bytes(4, "big")
+        start = _ITEMS_OFFSET - len(header)
+        self._memory[start:_ITEMS_OFFSET] = header
+        return self._view[start : _ITEMS_OFFSET + length]
 
-    def forget(self) -> None:
+    def clear_results(self) -> None:
         self._words[_RESULTS] = 0
 
     # -- Read by the pool ----------------------------------------------------------------------------------------------
@@ -108,26 +109,26 @@ class SharedPage:
     @property
     def step(self) -> str:
         """The loading step that the process was in, if any."""
-        return self._memory[_ITEMS : _ITEMS + min(self._words[_STEP], 1024)].decode(errors="replace")
+        return self._memory[_ITEMS_OFFSET : _ITEMS_OFFSET + min(self._words[_STEP], 1024)].decode(errors="replace")
 
     @property
     def last_started(self) -> int:
         """The number of the most recently started call."""
-        return self._words[_BEGUN]
+        return self._words[_CALL_NUMBER]
 
     @property
     def started_utc(self) -> float:
         """When the last call started (UTC)."""
-        return self._times[_STARTED]
+        return self._times[_STARTED_UTC]
 
     @property
-    def output_from(self) -> tuple[int, int]:
+    def output_offsets(self) -> tuple[int, int]:
         """The offsets in stdout and stderr at which the output of the last call starts."""
         return self._words[_STDOUT], self._words[_STDERR]
 
     def results(self) -> list[Done]:
         """Return the results that the process did not send, or an empty list if it corrupted them."""
         try:
-            return decode_done(self.frame()[HEAD_BYTES:]) if self.has_results else []
+            return decode_done(self.frame()[HEADER_BYTES:]) if self.has_results else []
         except (msgspec.DecodeError, OverflowError, ValueError):
             return []

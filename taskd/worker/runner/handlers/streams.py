@@ -23,8 +23,8 @@ class StandardStreams:
 
     def __init__(self) -> None:
         self.are_closed = False  # Later calls could not print, so the process must be replaced.
-        self._loaded = (sys.stdout, sys.stderr)
-        for stream in self._loaded:
+        self._original_streams = (sys.stdout, sys.stderr)
+        for stream in self._original_streams:
             if isinstance(stream, TextIOWrapper):
                 # Line buffering preserves the last output of a process that crashes.
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
@@ -41,9 +41,9 @@ class StandardStreams:
                 stream.flush()
             except Exception as error:  # The application may have installed any object as the stream.
                 self.are_closed |= isinstance(error, OSError | ValueError)
-        if current == self._loaded:
+        if current == self._original_streams:
             return ()
-        for stream in self._loaded:
+        for stream in self._original_streams:
             with contextlib.suppress(Exception):  # Its replacement may have detached it.
                 stream.flush()
         return () if all(map(self._is_captured, current)) else (REPLACED_WARNING,)
@@ -51,6 +51,6 @@ class StandardStreams:
     def _is_captured(self, stream: TextIO) -> bool:
         """Whether text written to this stream reaches the task's output."""
         try:
-            return stream in self._loaded or stream.fileno() in (STDOUT, STDERR)
+            return stream in self._original_streams or stream.fileno() in (STDOUT, STDERR)
         except Exception:
             return False

@@ -6,7 +6,7 @@ import logging
 import sys
 from collections.abc import Callable
 
-from taskd.core.tasks.spec import Report, encodable
+from taskd.core.tasks.spec import Report, escape_surrogates
 from taskd.util.system.running_task import handler_call
 from taskd.worker.runner.handlers.messages import TEXT_CHARS_MAX, Logged
 
@@ -48,11 +48,13 @@ class TaskLog(logging.Handler):
 
     def _forward(self, level: int, logger: str, text: str) -> None:
         """Send a record to the worker's log, tagged with the running call's task ID and handler, if any."""
-        describe = handler_call.get(None)
-        call = describe() if describe is not None else None
+        get_current = handler_call.get(None)
+        call = get_current() if get_current is not None else None
         task_id = call.task_id if call is not None else ""
         handler = call.type if call is not None else ""
-        self._send(Logged(level, encodable(logger[:255]), encodable(text[:TEXT_CHARS_MAX]), task_id, handler))
+        self._send(
+            Logged(level, escape_surrogates(logger[:255]), escape_surrogates(text[:TEXT_CHARS_MAX]), task_id, handler)
+        )
 
 
 def _is_printed_elsewhere(record: logging.LogRecord) -> bool:

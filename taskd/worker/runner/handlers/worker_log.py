@@ -10,22 +10,22 @@ import time
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.transport.token_bucket import TokenBucket
-from taskd.util.system.linux import drop_before
-from taskd.worker.runner.base import say
+from taskd.util.system.linux import punch_hole_before
+from taskd.worker.runner.base import log_runner_event
 from taskd.worker.runner.handlers.messages import TEXT_CHARS_MAX, Logged
 
 RECORDS_PER_S = 200
-RECORDS_AT_ONCE = 2000
+RECORDS_BURST = 2000
 # A shared process's output is polled at this interval, which doubles while there is none.
-READ_S_MIN = 0.1
-READ_S_MAX = 2.0
+POLL_INTERVAL_S_MIN = 0.1
+POLL_INTERVAL_S_MAX = 2.0
 
 
 class HandlerLog:
     """The rate-limited log for all of a worker's handler processes. Drop counts are added to the next record."""
 
     def __init__(self) -> None:
-        self._bucket = TokenBucket(RECORDS_PER_S, RECORDS_AT_ONCE, time.monotonic())
+        self._bucket = TokenBucket(RECORDS_PER_S, RECORDS_BURST, time.monotonic())
         self._dropped = 0
         self._dropped_bytes = 0  # output that was never read
 
@@ -39,9 +39,9 @@ class HandlerLog:
         # The text goes in a field, because the log has fixed event names and escapes field values.
         if record.logger:
             level = min(max(record.level // 10 * 10, logging.DEBUG), logging.ERROR)  # a standard level
-            say(level, "handler log", **fields, logger=record.logger, text=record.text)
+            log_runner_event(level, "handler log", **fields, logger=record.logger, text=record.text)
         else:
-            say(logging.WARNING, "a call has failed", **fields, error=record.text)
+            log_runner_event(logging.WARNING, "a call has failed", **fields, error=record.text)
 
     def write_output(self, stream: str, data: bytes, skipped_bytes: int) -> None:
         """Log one record per line that a shared process printed."""
@@ -49,7 +49,7 @@ class HandlerLog:
         for line in data.splitlines():
             if (fields := self._admit()) is not None:
                 text = line.decode(errors="replace")[:TEXT_CHARS_MAX]
-                say(logging.INFO, "handler output", **fields, stream=stream, text=text)
+                log_runner_event(logging.INFO, "handler output", **fields, stream=stream, text=text)
 
     def _admit(self) -> dict[str, object] | None:
         """Count one record against the rate limit, and return None if it must be dropped.
@@ -76,38 +76,39 @@ class LoggedOutput:
         self._descriptors = {"stdout": stdout, "stderr": stderr}
         self._offsets = dict.fromkeys(self._descriptors, 0)
         self._loop = asyncio.get_running_loop()
-        self._pause_s = READ_S_MIN
-        self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+        self._interval_s = POLL_INTERVAL_S_MIN
+        self._timer = self._loop.call_later(self._interval_s, self._poll)
 
     def expect_output(self) -> None:
         """Reset the polling interval, because the process is receiving new calls."""
-        if self._pause_s > READ_S_MIN:
+        if self._interval_s > POLL_INTERVAL_S_MIN:
             self._timer.cancel()
-            self._pause_s = READ_S_MIN
-            self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+            self._interval_s = POLL_INTERVAL_S_MIN
+            self._timer = self._loop.call_later(self._interval_s, self._poll)
 
     def close(self) -> None:
         """Stop polling and log the remaining output, after the process has exited."""
         self._timer.cancel()
         self._read()
 
-    def _keep_reading(self) -> None:
+    def _poll(self) -> None:
         """Log new output and schedule the next poll, backing off while the process prints nothing."""
-        self._pause_s = READ_S_MIN if self._read() else min(2 * self._pause_s, READ_S_MAX)
-        self._timer = self._loop.call_later(self._pause_s, self._keep_reading)
+        self._interval_s = POLL_INTERVAL_S_MIN if self._read() else min(2 * self._interval_s, POLL_INTERVAL_S_MAX)
+        self._timer = self._loop.call_later(self._interval_s, self._poll)
 
     def _read(self) -> bool:
         """Log the new output, up to its last OUTPUT_TAIL_BYTES. Return whether there was any."""
-        before = dict(self._offsets)
+        previous_offsets = dict(self._offsets)
         for stream, descriptor in self._descriptors.items():
             with contextlib.suppress(OSError):  # The process controls the file's size.
                 size = os.fstat(descriptor).st_size
-                if size == before[stream]:
+                if size == previous_offsets[stream]:
                     continue
-                offset = before[stream] if before[stream] < size else 0  # `> /dev/stdout` truncates the file.
+                # `> /dev/stdout` truncates the file.
+                offset = previous_offsets[stream] if previous_offsets[stream] < size else 0
                 start = max(offset, size - OUTPUT_TAIL_BYTES)
                 self._offsets[stream] = size
                 self._log.write_output(stream, os.pread(descriptor, size - start, start), start - offset)
                 if size > 2 * OUTPUT_TAIL_BYTES:  # Keep the tail, to explain a process that fails to load.
-                    drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
-        return self._offsets != before
+                    punch_hole_before(descriptor, size - OUTPUT_TAIL_BYTES)
+        return self._offsets != previous_offsets

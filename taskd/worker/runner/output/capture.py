@@ -13,7 +13,7 @@ import os
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.protocol.messages import AttemptKey
 from taskd.util.ipc.frames import close_all
-from taskd.util.system.sparse_files import read_kept
+from taskd.util.system.sparse_files import read_past_hole
 from taskd.worker.runner.output.memory_capture import WrittenOutput
 from taskd.worker.runner.output.retention import STREAMS, UNKNOWN_AUTHOR, Stream
 
@@ -24,11 +24,11 @@ class Capture:
     def __init__(self, directory: str, key: AttemptKey) -> None:
         self.key = key
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
-        self.keeps_short = False  # Set if the task's record may drop this report.
+        self.should_keep_short_output = False  # Set if the task's record may drop this report.
         self.author = UNKNOWN_AUTHOR
         self.sizes: dict[Stream, int] = {}  # set when the attempt finishes
         self.errors: dict[Stream, OSError] = {}  # errors from reading the files when the attempt finished
-        self.ended = asyncio.Event()
+        self.finished = asyncio.Event()
 
     def create(self) -> list[int]:
         """Create the files, and return append-only descriptors for stdout and stderr. Raises OSError."""
@@ -44,11 +44,11 @@ class Capture:
             raise
         return files
 
-    def end(self) -> WrittenOutput:
+    def finish(self) -> WrittenOutput:
         """Mark the attempt as finished, and return its output sizes and tails. Read errors are stored in `errors`."""
         stdout_tail = self._read_tail("stdout")
         stderr_tail = self._read_tail("stderr")
-        self.ended.set()
+        self.finished.set()
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
 
     def _read_tail(self, stream: Stream) -> bytes:
@@ -59,16 +59,17 @@ class Capture:
             if not size:
                 return b""
             with open(self.paths[stream], "rb", buffering=0) as file:
-                _, tail = read_kept(file.fileno(), max(0, size - OUTPUT_TAIL_BYTES), OUTPUT_TAIL_BYTES)
+                _, tail = read_past_hole(file.fileno(), max(0, size - OUTPUT_TAIL_BYTES), OUTPUT_TAIL_BYTES)
                 return tail
         except OSError as error:
             self.errors[stream] = error
-            self.keeps_short = True  # The worker may be out of file descriptors, so the files are the only copy.
+            # The worker may be out of file descriptors, so the files are the only copy.
+            self.should_keep_short_output = True
             return b""
 
     def is_in_report(self, stream: Stream) -> bool:
         """Whether the task's record holds this entire stream, making the file unnecessary. Valid after `finish`."""
-        return self.sizes[stream] <= (0 if self.keeps_short else OUTPUT_TAIL_BYTES)
+        return self.sizes[stream] <= (0 if self.should_keep_short_output else OUTPUT_TAIL_BYTES)
 
     def remove(self, stream: Stream) -> None:
         """Remove a file, if it exists."""
@@ -76,7 +77,7 @@ class Capture:
             os.unlink(self.paths[stream])
 
 
-def attempt_of(name: str) -> tuple[bytes, int, Stream]:
+def parse_output_file_name(name: str) -> tuple[bytes, int, Stream]:
     """Parse an output file name into (task ID, attempt number, stream). Raises ValueError."""
     *_, number, task, stream = name.split(".")
     return bytes.fromhex(task), int(number), STREAMS[STREAMS.index(stream)]

@@ -12,9 +12,9 @@ import os
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
-from taskd.util.system.linux import drop_before, memfd_create
+from taskd.util.system.linux import memfd_create, punch_hole_before
 
-KEPT_BYTES_MAX = 1 << 20  # Per stream. Beyond this size, everything except the tail is dropped.
+RETAINED_BYTES_MAX = 1 << 20  # Per stream. Beyond this size, everything except the tail is dropped.
 STDOUT = 1
 STDERR = 2
 
@@ -28,19 +28,19 @@ class WrittenOutput(NamedTuple):
     stderr_tail: bytes = b""
 
 
-def make_file(name: str) -> int:
+def create_memory_file(name: str) -> int:
     """Create an append-only in-memory file and return its descriptor. Raises OSError."""
     descriptor = memfd_create(name)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
     return descriptor
 
 
-def read_written(
-    stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: int, stderr_bytes_max: int = OUTPUT_TAIL_BYTES
+def read_output_since(
+    stdout_fd: int, stderr_fd: int, stdout_start: int, stderr_start: int, stderr_bytes_max: int = OUTPUT_TAIL_BYTES
 ) -> WrittenOutput:
     """Return the sizes and tails of the output written since the given offsets."""
-    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_from, OUTPUT_TAIL_BYTES)
-    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_from, stderr_bytes_max)
+    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_start, OUTPUT_TAIL_BYTES)
+    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_start, stderr_bytes_max)
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
@@ -50,8 +50,8 @@ class MemoryCapture:
     def __init__(self, *descriptors: int) -> None:
         """`descriptors` are the stdout and stderr of another process. If omitted, capture the current process."""
         # The offsets at which the output of the next call starts.
-        self.stdout_from = 0
-        self.stderr_from = 0
+        self.stdout_start = 0
+        self.stderr_start = 0
         # Duplicate the descriptors: a handler may reopen descriptor 1 on another file, which must never be truncated.
         self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
@@ -60,24 +60,24 @@ class MemoryCapture:
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
         try:
-            stdout_to = os.lseek(stdout_fd, 0, os.SEEK_END)
-            stderr_to = os.lseek(stderr_fd, 0, os.SEEK_END)
+            stdout_end = os.lseek(stdout_fd, 0, os.SEEK_END)
+            stderr_end = os.lseek(stderr_fd, 0, os.SEEK_END)
         except OSError:  # A handler closed the descriptors, so its output is lost.
             return WrittenOutput()
-        if stdout_to == self.stdout_from and stderr_to == self.stderr_from:
+        if stdout_end == self.stdout_start and stderr_end == self.stderr_start:
             return WrittenOutput()
-        written = read_written(stdout_fd, stderr_fd, self.stdout_from, self.stderr_from, stderr_bytes_max)
-        self.stdout_from = _trimmed(stdout_fd, stdout_to)
-        self.stderr_from = _trimmed(stderr_fd, stderr_to)
+        written = read_output_since(stdout_fd, stderr_fd, self.stdout_start, self.stderr_start, stderr_bytes_max)
+        self.stdout_start = _truncate_if_large(stdout_fd, stdout_end)
+        self.stderr_start = _truncate_if_large(stderr_fd, stderr_end)
         return written
 
-    def bound(self) -> None:
+    def drop_excess(self) -> None:
         """Drop old output so that a call cannot exhaust memory. Call this periodically while a call runs."""
-        for descriptor, start in ((self._stdout_fd, self.stdout_from), (self._stderr_fd, self.stderr_from)):
+        for descriptor, start in ((self._stdout_fd, self.stdout_start), (self._stderr_fd, self.stderr_start)):
             with contextlib.suppress(OSError):
                 size = os.lseek(descriptor, 0, os.SEEK_END)
-                if size - start > KEPT_BYTES_MAX:
-                    drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
+                if size - start > RETAINED_BYTES_MAX:
+                    punch_hole_before(descriptor, size - OUTPUT_TAIL_BYTES)
 
 
 def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, bytes]:
@@ -86,15 +86,15 @@ def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, by
         size = os.lseek(descriptor, 0, os.SEEK_END)
         if size < start:  # The file was truncated.
             start = 0
-        tail_from = max(start, size - bytes_max)
-        return size - start, os.pread(descriptor, size - tail_from, tail_from)
+        tail_start = max(start, size - bytes_max)
+        return size - start, os.pread(descriptor, size - tail_start, tail_start)
     except (OSError, OverflowError):  # The task process controls both the offset and the file size.
         return 0, b""
 
 
-def _trimmed(descriptor: int, size: int) -> int:
+def _truncate_if_large(descriptor: int, size: int) -> int:
     """Truncate a large file between calls. Return the offset at which the next call's output starts."""
-    if size <= KEPT_BYTES_MAX:
+    if size <= RETAINED_BYTES_MAX:
         return size
     with contextlib.suppress(OSError):
         os.ftruncate(descriptor, 0)

@@ -14,15 +14,15 @@ from pathlib import Path
 
 from taskd.curves.queries import StoredStream
 from taskd.protocol.messages import AttemptKey
-from taskd.util.system.sparse_files import read_kept
-from taskd.worker.runner.output.capture import Capture, attempt_of
+from taskd.util.system.sparse_files import read_past_hole
+from taskd.worker.runner.output.capture import Capture, parse_output_file_name
 from taskd.worker.runner.output.retention import POINTS_SUFFIX, STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
 # Polling interval when following output. It backs off while no output arrives.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.1
-RUNNING_NAME = "running"  # Holds the output of running commands.
+RUNNING_DIRECTORY_NAME = "running"  # Holds the output of running commands.
 
 
 class Output:
@@ -30,40 +30,40 @@ class Output:
 
     def __init__(self, directory: Path) -> None:
         self.archive = OutputRetention(directory / "output")
-        self._directory = str(directory / RUNNING_NAME)
+        self._directory = str(directory / RUNNING_DIRECTORY_NAME)
         self._captures: dict[tuple[bytes, int], Capture] = {}  # by (task ID, attempt number)
 
-    async def open(self, held: Collection[AttemptKey]) -> None:
+    async def open(self, held_keys: Collection[AttemptKey]) -> None:
         """Load the archive and add orphaned output to it. Raises OSError.
 
         `held_keys` are the attempts that are still running from a previous daemon.
         """
         await asyncio.to_thread(self.archive.open)
-        await asyncio.to_thread(self._archive_lost_outputs, {key.fence for key in held})
+        await asyncio.to_thread(self._archive_lost_outputs, {key.fence for key in held_keys})
 
-    def _archive_lost_outputs(self, held: set[str]) -> None:
+    def _archive_lost_outputs(self, held_fences: set[str]) -> None:
         """Archive the output files left by a previous daemon, except those of attempts in `held_fences`.
 
         Their attempts were lost and have no report, so these files are the only copy. Empty files are deleted.
         """
         os.makedirs(self._directory, 0o700, exist_ok=True)
         for dir_entry in list(os.scandir(self._directory)):
-            if dir_entry.name.rpartition(".")[0] in held:
+            if dir_entry.name.rpartition(".")[0] in held_fences:
                 continue
             if dir_entry.stat().st_size:
                 with contextlib.suppress(ValueError):  # Not an output file name.
-                    self.archive.keep(dir_entry.path, *attempt_of(dir_entry.name))
+                    self.archive.add(dir_entry.path, *parse_output_file_name(dir_entry.name))
             else:
                 os.unlink(dir_entry.path)
 
-    def begin(self, key: AttemptKey) -> tuple[Capture, list[int]]:
+    def start_capture(self, key: AttemptKey) -> tuple[Capture, list[int]]:
         """Create the output files of a new attempt. The caller owns the returned descriptors. Raises OSError."""
         capture = Capture(self._directory, key)
         files = capture.create()
         self._captures[key.task_id, key.number] = capture
         return capture, files
 
-    def resumed(self, key: AttemptKey) -> Capture:
+    def resume_capture(self, key: AttemptKey) -> Capture:
         """Register and return the existing capture of an attempt started by a previous daemon."""
         capture = self._captures[key.task_id, key.number] = Capture(self._directory, key)
         return capture
@@ -77,7 +77,7 @@ class Output:
         for stream in STREAMS:
             if not capture.is_in_report(stream):
                 with contextlib.suppress(OSError):  # The disk is full. Readers can see how much is missing.
-                    self.archive.keep(capture.paths[stream], *key, stream, capture.author)
+                    self.archive.add(capture.paths[stream], *key, stream, capture.author)
             capture.remove(stream)
         if self._captures.get(key) is capture:  # Two leaders can assign the same number to different attempts.
             del self._captures[key]
@@ -87,9 +87,11 @@ class Output:
 
         The files may not exist. The cache always lives in the archive so that it is deleted with the archived output.
         """
-        kept = self.archive.path(task_id, number, stream)
+        archived_path = self.archive.path(task_id, number, stream)
         capture = self._captures.get((task_id, number))
-        return StoredStream(kept if capture is None else capture.paths[stream], kept + POINTS_SUFFIX, capture is None)
+        return StoredStream(
+            archived_path if capture is None else capture.paths[stream], archived_path + POINTS_SUFFIX, capture is None
+        )
 
     async def stream(
         self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False
@@ -113,17 +115,17 @@ class Output:
             yield offset, b""
             wait_s = POLL_S_MIN
             while True:
-                has_ended = capture is None or capture.ended.is_set()
-                start, data = read_kept(descriptor, offset, CHUNK_BYTES)
+                is_finished = capture is None or capture.finished.is_set()
+                start, data = read_past_hole(descriptor, offset, CHUNK_BYTES)
                 if data:
                     yield start, data
                     offset = start + len(data)
                     wait_s = POLL_S_MIN
-                elif capture is None or has_ended or not follow:
+                elif capture is None or is_finished or not follow:
                     return
                 else:
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(capture.ended.wait(), wait_s)
+                        await asyncio.wait_for(capture.finished.wait(), wait_s)
                     wait_s = min(wait_s * 2, POLL_S_MAX)
         finally:
             os.close(descriptor)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Report
-from taskd.util.formats.python_json import standard_json
+from taskd.util.formats.python_json import to_standard_json
 
 LINE_BYTES_MAX = 4 << 10
 NOT_A_RESULT = (
@@ -14,20 +14,20 @@ NOT_A_RESULT = (
 )
 
 
-def printed_result(stdout_tail: bytes) -> bytes:
+def parse_printed_result(stdout_tail: bytes) -> bytes:
     """Return the last line as JSON, or b"" unless it is a JSON object of at most LINE_BYTES_MAX."""
     line = _last_line(stdout_tail)
     if not line.startswith(b"{") or len(line) > LINE_BYTES_MAX:
         return b""
     try:
-        return standard_json(line)
+        return to_standard_json(line)
     except (ValueError, RecursionError):
         return b""
 
 
 def with_printed_result(report: Report) -> Report:
     """Return `report` with its last stdout line as the result, or with a warning if that line looks malformed."""
-    if result := printed_result(report.stdout_tail):
+    if result := parse_printed_result(report.stdout_tail):
         return replace(report, result=result)
     if not _last_line(report.stdout_tail).endswith(b"}"):
         return report

@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from taskd.files.eviction import Rank, StoredItem
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 Stream = Literal["stdout", "stderr"]
@@ -45,50 +45,52 @@ class OutputRetention:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.on_kept: Callable[[], object] = lambda: None
+        self.on_added: Callable[[], object] = lambda: None
         self._index_path = directory.with_name(f"{directory.name}.index")
         self._authors: dict[str, OutputAuthor] = {}  # by file name
         self._is_saved = True
         # Disk usage is the difference of these two counters. Splitting it gives each counter a single writer thread.
-        self._kept_bytes = 0  # total size of the files passed to `add`
+        self._added_bytes = 0  # total size of the files passed to `add`
         self._removed_bytes = 0  # that total minus what `scan_items` last found on disk
 
     def open(self) -> None:
         """Load the index written by previous daemons. Blocks. Raises OSError."""
-        known = {}
+        saved_authors = {}
         with contextlib.suppress(OSError, ValueError):
-            known = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputAuthor])
-        self._authors = {it.name: known.get(it.name, UNKNOWN_AUTHOR) for it in self.items() if it.rank is Rank.RESULT}
+            saved_authors = msgspec.msgpack.decode(self._index_path.read_bytes(), type=dict[str, OutputAuthor])
+        self._authors = {
+            it.name: saved_authors.get(it.name, UNKNOWN_AUTHOR) for it in self.scan_items() if it.rank is Rank.RESULT
+        }
 
     def path(self, task_id: bytes, number: int, stream: Stream) -> str:
         """Return the archive path of an output stream. The file may not exist."""
         return f"{self.directory}/{task_id.hex()}.{number}.{stream}"
 
-    def keep(
+    def add(
         self, path: str, task_id: bytes, number: int, stream: Stream, author: OutputAuthor = UNKNOWN_AUTHOR
     ) -> None:
         """Move an output file into the archive. Raises OSError."""
         os.makedirs(self.directory, 0o700, exist_ok=True)
         os.utime(path)
         size_bytes = os.stat(path).st_blocks * 512
-        kept = self.path(task_id, number, stream)
-        os.rename(path, kept)
-        self._authors[os.path.basename(kept)] = author
+        destination = self.path(task_id, number, stream)
+        os.rename(path, destination)
+        self._authors[os.path.basename(destination)] = author
         self._is_saved = False
-        self._kept_bytes += size_bytes
-        self.on_kept()
+        self._added_bytes += size_bytes
+        self.on_added()
 
-    def is_too_much(self, bytes_max: int) -> bool:
+    def is_over_limit(self, bytes_max: int) -> bool:
         """Whether the archive holds too many files or more than `bytes_max` bytes."""
-        return len(self._authors) > KEPT_PER_WORKER_MAX or self._kept_bytes - self._removed_bytes > bytes_max
+        return len(self._authors) > KEPT_PER_WORKER_MAX or self._added_bytes - self._removed_bytes > bytes_max
 
-    def items(self) -> list[StoredItem]:
+    def scan_items(self) -> list[StoredItem]:
         """List all files as eviction candidates, and reconcile the index and the disk usage with them.
 
         Cached metric points rank as cache because they can be recomputed. Blocks. Raises OSError.
         """
-        kept_bytes = self._kept_bytes
-        known = set(self._authors)
+        added_bytes = self._added_bytes
+        indexed_names = set(self._authors)
         names = []
         if self.directory.exists():
             names = os.listdir(self.directory)
@@ -100,9 +102,9 @@ class OutputRetention:
                 usage = DiskUsage(status.st_blocks * 512, 1)
                 owner, ran_s = self._authors.get(name, UNKNOWN_AUTHOR)
                 found.append(StoredItem("output", name, rank, usage, status.st_mtime, owner=owner, ran_s=ran_s))
-        for name in known.difference(item.name for item in found):
+        for name in indexed_names.difference(item.name for item in found):
             del self._authors[name]
-        self._removed_bytes = kept_bytes - sum(item.usage.size_bytes for item in found)
+        self._removed_bytes = added_bytes - sum(item.usage.size_bytes for item in found)
         return found
 
     def remove(self, names: Iterable[str]) -> None:
@@ -111,14 +113,14 @@ class OutputRetention:
             (self.directory / name).unlink(missing_ok=True)
             (self.directory / f"{name}{POINTS_SUFFIX}").unlink(missing_ok=True)
 
-    def save(self) -> None:
+    def save_index(self) -> None:
         """Write the index if outputs were added since the last write. The next call retries a failed write. Blocks."""
         if self._is_saved:
             return
         self._is_saved = True
-        new = self._index_path.with_suffix(".new")
+        temporary_path = self._index_path.with_suffix(".new")
         try:
-            new.write_bytes(msgspec.msgpack.encode(self._authors.copy()))
-            new.replace(self._index_path)
+            temporary_path.write_bytes(msgspec.msgpack.encode(self._authors.copy()))
+            temporary_path.replace(self._index_path)
         except OSError:
             self._is_saved = False

@@ -16,9 +16,9 @@ from taskd.util.system import linux
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor.children import ChildProcesses
 from taskd.worker.supervisor.gpus import device_files
+from taskd.worker.supervisor.gpus.external_use import ExternalUseFilter
 from taskd.worker.supervisor.gpus.hardware import GpuHardware, find_hardware, nvidia_cards_on_bus
-from taskd.worker.supervisor.gpus.nvidia_smi import PROGRAM, NoListing, NvidiaSmi
-from taskd.worker.supervisor.gpus.outside_use import OutsideUse
+from taskd.worker.supervisor.gpus.nvidia_smi import PROGRAM, GpuListingError, NvidiaSmi
 from taskd.worker.supervisor.users import TaskIdentity
 
 ROOT = Path("/")
@@ -28,7 +28,7 @@ CALLS_PER_CHECK = 3  # A check is overdue after this many nvidia-smi timeouts.
 _decode_report = msgspec.msgpack.Decoder(msg.GpusChecked).decode
 
 
-class GpuChecks:
+class GpuChecker:
     """Handles QueryGpus, and tracks which Unix groups are needed to access the GPUs."""
 
     def __init__(
@@ -41,20 +41,20 @@ class GpuChecks:
         self._send = send
         self._required_groups: set[int] = set()  # required by the device files
         self._groups: set[int] = set()  # the subset that tasks may be given
-        self._named_gpus: tuple[str, ...] | None = None
+        self._configured_gpus: tuple[str, ...] | None = None
         self._hardware = GpuHardware("")
-        self._outside_use = OutsideUse(lambda: children.unkillable)
+        self._outside_use = ExternalUseFilter(lambda: children.unkillable)
         self._started_at: float | None = None  # monotonic; None while no helper runs
 
-    def configure(self, named: tuple[str, ...] | None) -> None:
+    def configure(self, configured_gpus: tuple[str, ...] | None) -> None:
         """Set the GPUs that the worker's settings specify. None means all detected GPUs.
 
         The hardware is scanned immediately, because tasks that start before the first check also need the GPU groups.
         """
-        self._named_gpus = named
+        self._configured_gpus = configured_gpus
         self._scan()
 
-    def with_groups(self, user: TaskIdentity) -> TaskIdentity:
+    def with_gpu_groups(self, user: TaskIdentity) -> TaskIdentity:
         """Return `user` with the supplementary groups that the GPU device files require."""
         if not self._groups:
             return user
@@ -79,83 +79,87 @@ class GpuChecks:
 
     def _scan(self) -> None:
         """Detect the GPUs, unless the settings disable them, and the groups that their device files require."""
-        if self._named_gpus == ():
+        if self._configured_gpus == ():
             self._hardware = GpuHardware("")
         else:
-            self._hardware = find_hardware(ROOT, are_gpus_named=self._named_gpus is not None)
+            self._hardware = find_hardware(ROOT, are_gpus_configured=self._configured_gpus is not None)
         required = device_files.required_group_ids(self._hardware)
         if required != self._required_groups:  # Looking up a group can be slow.
             self._required_groups = required
             self._groups = set(filter(device_files.is_gpu_group, required))
 
     def _send_unchecked(self, error: str) -> None:
-        self._send(replace(_report_of(self._hardware), is_checked=False, error=error))
+        self._send(replace(_base_report(self._hardware), is_checked=False, error=error))
 
     def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
         """Fork a process that checks the GPUs as the task user. Its report is sent when it exits. Raises OSError."""
-        answer = linux.memfd_create("gpus")
+        report_fd = linux.memfd_create("gpus")
 
-        def work() -> None:
+        def run_check() -> None:
             resource.setrlimit(resource.RLIMIT_FSIZE, (OUTPUT_BYTES_MAX, OUTPUT_BYTES_MAX))
             if self._hardware.platform == "nvidia":
                 device_files.prepare_nvidia_files(self._hardware)
-            self.with_groups(self._user).become(self._processes_max)
+            self.with_gpu_groups(self._user).become(self._processes_max)
             linux.prctl(linux.PR_SET_DUMPABLE, 0)  # This process has a copy of the supervisor's memory.
             smi = NvidiaSmi(environment, time_max_s, is_wsl=self._hardware.platform == "wsl")
-            os.write(answer, msg.encode(check_gpus(ROOT, self._hardware, smi, self._named_gpus, self._user.name)))
+            os.write(
+                report_fd, msg.encode(check_gpus(ROOT, self._hardware, smi, self._configured_gpus, self._user.name))
+            )
 
         def on_exit(status: int) -> None:
             self._started_at = None
-            encoded = os.pread(answer, OUTPUT_BYTES_MAX, 0)
-            os.close(answer)
+            encoded = os.pread(report_fd, OUTPUT_BYTES_MAX, 0)
+            os.close(report_fd)
             try:
                 report = _decode_report(encoded)
             except msgspec.DecodeError:
                 self._send_unchecked(f"the GPU check exited with status {status} and no report")
             else:
-                self._send(self._outside_use.filtered(report))
+                self._send(self._outside_use.filter_report(report))
 
         try:
-            self._children.fork(work, on_exit, (answer,))
+            self._children.fork(run_check, on_exit, (report_fd,))
         except OSError:
-            os.close(answer)
+            os.close(report_fd)
             raise
         self._started_at = time.monotonic()
 
 
 def check_gpus(
-    root: Path, hardware: GpuHardware, smi: NvidiaSmi, named: tuple[str, ...] | None, user: str
+    root: Path, hardware: GpuHardware, smi: NvidiaSmi, configured_gpus: tuple[str, ...] | None, user: str
 ) -> msg.GpusChecked:
     """Open the device files and query the driver with this process's privileges.
 
     `configured_gpus` is `Configure.gpus`.
     """
-    report = replace(_report_of(hardware), listing=msg.GpuListing())
+    report = replace(_base_report(hardware), listing=msg.GpuListing())
     # Keep the files open while nvidia-smi runs, or the driver may reinitialize each GPU for every call.
-    with contextlib.ExitStack() as opened:
-        errors = device_files.open_files(hardware.control_files, opened)
-        card_errors = device_files.open_files(hardware.card_files, opened)
+    with contextlib.ExitStack() as stack:
+        errors = device_files.open_files(hardware.control_files, stack)
+        card_errors = device_files.open_files(hardware.card_files, stack)
         if hardware.platform != "amd":
-            report = _with_listing(report, root, smi, named or ())
-    if len(hardware.card_files) - len(card_errors) < _cards_needed(hardware, report, named):
+            report = _with_listing(report, root, smi, configured_gpus or ())
+    if len(hardware.card_files) - len(card_errors) < _required_card_count(hardware, report, configured_gpus):
         errors += card_errors
     if errors:
         return replace(report, file_fault=device_files.file_problem(errors[0], hardware, user))
     return report
 
 
-def _report_of(hardware: GpuHardware) -> msg.GpusChecked:
+def _base_report(hardware: GpuHardware) -> msg.GpusChecked:
     return msg.GpusChecked(hardware.platform, hardware.numbers, card_ids=hardware.card_ids)
 
 
-def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tuple[str, ...]) -> msg.GpusChecked:
+def _with_listing(
+    report: msg.GpusChecked, root: Path, smi: NvidiaSmi, configured_gpus: tuple[str, ...]
+) -> msg.GpusChecked:
     """Add the nvidia-smi listing to a report, or the reason there is none.
 
     If the driver is broken and no GPU is known, count the cards on the PCI bus instead.
     """
     try:
-        listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in named))
-    except NoListing as error:
+        listing = smi.list_gpus(with_mig_instances=any(name.startswith("MIG-") for name in configured_gpus))
+    except GpuListingError as error:
         return replace(report, listing=None, error=f"{PROGRAM} {error}")
     numbers = tuple(dict.fromkeys([*report.numbers, *(gpu.index for gpu in listing.gpus)]))
     if listing.fault is not None and not numbers:
@@ -163,13 +167,15 @@ def _with_listing(report: msg.GpusChecked, root: Path, smi: NvidiaSmi, named: tu
     return replace(report, numbers=numbers, listing=listing)
 
 
-def _cards_needed(hardware: GpuHardware, report: msg.GpusChecked, named: tuple[str, ...] | None) -> int:
+def _required_card_count(
+    hardware: GpuHardware, report: msg.GpusChecked, configured_gpus: tuple[str, ...] | None
+) -> int:
     """Return how many per-GPU device files the task user must be able to open for the check to pass.
 
     This can be fewer than exist, because a container may be allowed to use only some of the machine's GPUs.
     """
     if report.listing is not None and report.listing.gpus:
         return len(report.listing.gpus)
-    if named is not None:
-        return min(len(named), len(hardware.numbers))
+    if configured_gpus is not None:
+        return min(len(configured_gpus), len(hardware.numbers))
     return len(hardware.card_files) if hardware.platform == "amd" else len(hardware.numbers)

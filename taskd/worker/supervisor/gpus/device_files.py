@@ -20,7 +20,7 @@ REQUEST_FILE = Path("/run/taskd-tasks/prepare-gpus")
 PREPARE_S_MAX = 1.5
 PREPARE_POLL_S = 0.05
 _CONTROL_MINOR = 255  # the minor number of /dev/nvidiactl
-_NOT_PREPARED = (errno.ENOENT, errno.ENXIO, errno.ENODEV)  # The file is missing, or its kernel module is.
+_NOT_PREPARED_ERRNOS = (errno.ENOENT, errno.ENXIO, errno.ENODEV)  # The file is missing, or its kernel module is.
 _GROUP_ACCESS = stat.S_IRGRP | stat.S_IWGRP
 _PUBLIC_ACCESS = stat.S_IROTH | stat.S_IWOTH
 
@@ -35,15 +35,15 @@ def is_gpu_group(group_id: int) -> bool:
 
 def required_group_ids(hardware: GpuHardware) -> set[int]:
     """Return the group IDs of the device files that are group-accessible but not world-accessible."""
-    found = set()
+    group_ids = set()
     for path in hardware.files:
         with contextlib.suppress(OSError):
             status = path.stat()
             is_for_group = status.st_mode & _GROUP_ACCESS == _GROUP_ACCESS
             is_public = status.st_mode & _PUBLIC_ACCESS == _PUBLIC_ACCESS
             if is_for_group and not is_public:
-                found.add(status.st_gid)
-    return found
+                group_ids.add(status.st_gid)
+    return group_ids
 
 
 def prepare_nvidia_files(hardware: GpuHardware) -> None:
@@ -55,7 +55,7 @@ def prepare_nvidia_files(hardware: GpuHardware) -> None:
         return
     with contextlib.suppress(OSError):
         if os.environ.get("RUNTIME_DIRECTORY") == str(REQUEST_FILE.parent):
-            _ask_unit_to_prepare(hardware)
+            _trigger_prepare_unit(hardware)
         else:
             _run_nvidia_modprobe(*(f"-c={minor}" for minor in (_CONTROL_MINOR, *hardware.numbers)))
             _run_nvidia_modprobe("-u", "-c=0")
@@ -63,14 +63,14 @@ def prepare_nvidia_files(hardware: GpuHardware) -> None:
 
 def _are_prepared(hardware: GpuHardware) -> bool:
     """Whether NVIDIA's control files exist with their kernel modules loaded, and each GPU has a device file."""
-    with contextlib.ExitStack() as opened:
-        errors = open_files(hardware.control_files, opened)
-    if any(error.errno in _NOT_PREPARED for error in errors):
+    with contextlib.ExitStack() as stack:
+        errors = open_files(hardware.control_files, stack)
+    if any(error.errno in _NOT_PREPARED_ERRNOS for error in errors):
         return False
     return sum(path.exists() for path in hardware.card_files) >= len(hardware.numbers)
 
 
-def _ask_unit_to_prepare(hardware: GpuHardware) -> None:
+def _trigger_prepare_unit(hardware: GpuHardware) -> None:
     """Trigger taskd-gpus.service, which creates the device files, and wait up to PREPARE_S_MAX for them."""
     REQUEST_FILE.write_bytes(b"")
     deadline = time.monotonic() + PREPARE_S_MAX
@@ -84,12 +84,12 @@ def _run_nvidia_modprobe(*arguments: str) -> None:
     subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
 
 
-def open_files(paths: tuple[Path, ...], opened: contextlib.ExitStack) -> list[OSError]:
+def open_files(paths: tuple[Path, ...], stack: contextlib.ExitStack) -> list[OSError]:
     """Open device files as a program would, until `stack` is closed, and return the errors. Can hang in the driver."""
     errors = []
     for path in paths:
         try:
-            opened.callback(os.close, os.open(path, os.O_RDWR | os.O_CLOEXEC))
+            stack.callback(os.close, os.open(path, os.O_RDWR | os.O_CLOEXEC))
         except OSError as error:
             errors.append(error)
     return errors
@@ -102,7 +102,7 @@ def file_problem(error: OSError, hardware: GpuHardware, user: str) -> Problem:
         advice = _access_advice(path, user)
     elif error.errno == errno.EPERM:
         advice = "permit this device in the container or the systemd unit in which tasks run"
-    elif error.errno in _NOT_PREPARED and hardware.platform == "nvidia":
+    elif error.errno in _NOT_PREPARED_ERRNOS and hardware.platform == "nvidia":
         advice = (
             "install nvidia-modprobe on that machine. If it is installed, see why this fails: sudo modprobe nvidia-uvm"
         )

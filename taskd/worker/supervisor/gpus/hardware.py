@@ -34,48 +34,48 @@ class GpuHardware(Struct, frozen=True):
         return (*self.control_files, *self.card_files, *self.optional_files)
 
 
-def find_hardware(root: Path, *, are_gpus_named: bool) -> GpuHardware:
+def find_hardware(root: Path, *, are_gpus_configured: bool) -> GpuHardware:
     """Detect GPUs from /proc, /sys and /dev under `root`.
 
     `are_gpus_configured` means that the settings declare GPUs on this machine.
     """
     # Check for a Jetson first, because it also loads the standard driver, for its display only.
     for detect in (_detect_jetson, _detect_nvidia, _detect_amd, _detect_wsl):
-        if found := detect(root):
-            return found
-    if are_gpus_named:  # They may be Intel or integrated GPUs.
-        return GpuHardware("", optional_files=_existing(root, "dev/kfd", _RENDER_FILES))
+        if hardware := detect(root):
+            return hardware
+    if are_gpus_configured:  # They may be Intel or integrated GPUs.
+        return GpuHardware("", optional_files=_glob(root, "dev/kfd", _RENDER_FILES))
     return GpuHardware("")
 
 
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
     """Return the numbers that the NVIDIA cards on the PCI bus would have if their driver were loaded."""
-    devices = _existing(root, "sys/bus/pci/devices/*")
-    of_nvidia = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
-    cards = [device for device in of_nvidia if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
-    return _numbers(len(cards))
+    devices = _glob(root, "sys/bus/pci/devices/*")
+    nvidia_devices = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
+    cards = [device for device in nvidia_devices if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]
+    return _gpu_numbers(len(cards))
 
 
 def _detect_jetson(root: Path) -> GpuHardware | None:
-    controls = _existing(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
+    controls = _glob(root, "dev/nvgpu/igpu0/ctrl", "dev/nvhost-ctrl-gpu")  # JetPack 6 has only the first.
     if not controls:
         return None
-    controls += _existing(root, "dev/nvmap")
-    return GpuHardware("jetson", _numbers(1), controls, optional_files=_existing(root, _RENDER_FILES))
+    controls += _glob(root, "dev/nvmap")
+    return GpuHardware("jetson", _gpu_numbers(1), controls, optional_files=_glob(root, _RENDER_FILES))
 
 
 def _detect_nvidia(root: Path) -> GpuHardware | None:
-    numbers = _numbers(len(_existing(root, "proc/driver/nvidia/gpus/*")))
+    numbers = _gpu_numbers(len(_glob(root, "proc/driver/nvidia/gpus/*")))
     if not numbers:
         return None
     cards = {root / f"dev/nvidia{number}" for number in numbers}
-    cards.update(_existing(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the host's numbers.
+    cards.update(_glob(root, "dev/nvidia[0-9]*"))  # In a container, the files keep the host's numbers.
     return GpuHardware("nvidia", numbers, (root / "dev/nvidiactl", root / "dev/nvidia-uvm"), tuple(sorted(cards)))
 
 
 def _detect_amd(root: Path) -> GpuHardware | None:
     """Detect AMD GPUs, numbered as in ROCm. Return None if none has enough memory for compute work."""
-    nodes = sorted(_existing(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
+    nodes = sorted(_glob(root, "sys/class/kfd/kfd/topology/nodes/[0-9]*"), key=lambda node: int(node.name))
     # Nodes without a GPU ID are CPUs.
     gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
     card_files = {node: _amd_card_file(root, node) for node in gpus}
@@ -107,18 +107,18 @@ def _amd_card_file(root: Path, node: Path) -> Path | None:
 
 
 def _detect_wsl(root: Path) -> GpuHardware | None:
-    controls = _existing(root, "dev/dxg")
+    controls = _glob(root, "dev/dxg")
     return GpuHardware("wsl", control_files=controls) if controls else None
 
 
-def _numbers(count: int) -> tuple[str, ...]:
+def _gpu_numbers(count: int) -> tuple[str, ...]:
     return tuple(str(number) for number in range(count))
 
 
-def _existing(root: Path, *patterns: str) -> tuple[Path, ...]:
+def _glob(root: Path, *patterns: str) -> tuple[Path, ...]:
     """Return the paths under `root` that match the glob patterns."""
-    found: list[Path] = []
+    paths: list[Path] = []
     for pattern in patterns:
         with contextlib.suppress(OSError):  # A driver can be unloaded at any time.
-            found += sorted(root.glob(pattern))
-    return tuple(found)
+            paths += sorted(root.glob(pattern))
+    return tuple(paths)

@@ -33,8 +33,8 @@ _SUCCESS_STATUSES = (0, 14)  # 14 only warns of a damaged infoROM.
 _UNSUPPORTED_STATUSES = (2, 3, 13, 126, 127)  # The last two come from the loader, or from a wrapper script.
 _NO_DRIVER_STATUSES = (9, 12)
 
-_RESTART = "restart that machine. `sudo dmesg | grep NVRM` shows the cause"
-_LOAD_DRIVER = (
+_RESTART_ADVICE = "restart that machine. `sudo dmesg | grep NVRM` shows the cause"
+_LOAD_DRIVER_ADVICE = (
     "load the driver with `sudo modprobe nvidia`, or reinstall it. "
     "If that machine is not meant to offer GPUs, set [worker] gpus = []"
 )
@@ -43,17 +43,17 @@ _REMEDIES = {
     "version mismatch": "the driver was upgraded while the old one was loaded: restart that machine",
     "GPU requires reset": "when the GPU is idle, run `sudo nvidia-smi --gpu-reset`, or restart that machine",
     "Insufficient External Power": "check the power cables of the GPU",
-    "Driver Not Loaded": _LOAD_DRIVER,
-    "GPU is lost": _RESTART,
-    "GPU access blocked": _RESTART,
-    "Unable to determine the device handle": _RESTART,
-    "No devices were found": _RESTART,
-    "Unknown Error": _RESTART,
-    "ERR!": _RESTART,
+    "Driver Not Loaded": _LOAD_DRIVER_ADVICE,
+    "GPU is lost": _RESTART_ADVICE,
+    "GPU access blocked": _RESTART_ADVICE,
+    "Unable to determine the device handle": _RESTART_ADVICE,
+    "No devices were found": _RESTART_ADVICE,
+    "Unknown Error": _RESTART_ADVICE,
+    "ERR!": _RESTART_ADVICE,
 }
 
 
-class NoListing(Exception):
+class GpuListingError(Exception):
     """nvidia-smi did not report the state of the GPUs. The message is a phrase that follows the program's name."""
 
 
@@ -84,16 +84,18 @@ class NvidiaSmi:
         if self._is_wsl:  # In WSL, some drivers print this error in every unsupported field.
             text = text.replace("[Unknown Error]", "[N/A]")
         if status < 0 or status in _UNSUPPORTED_STATUSES:
-            raise NoListing(f"failed with status {status}: {_quoted(text)}")
-        if fault := _fault(status, text):
-            return GpuListing(fault=fault, lacks_driver=status in _NO_DRIVER_STATUSES)
-        rows = [row for row in _rows(text, 6) if _number(row[0]) is not None]  # Other lines are warnings.
+            raise GpuListingError(f"failed with status {status}: {_quote_output(text)}")
+        if fault := _detect_fault(status, text):
+            return GpuListing(fault=fault, is_driver_missing=status in _NO_DRIVER_STATUSES)
+        rows = [row for row in _parse_csv(text, 6) if _parse_int(row[0]) is not None]  # Other lines are warnings.
         if not rows:
-            raise NoListing(f"listed no GPUs and printed {_quoted(text)}")
+            raise GpuListingError(f"listed no GPUs and printed {_quote_output(text)}")
         if len(rows) > GPUS_MAX:
-            raise NoListing(f"listed more than {GPUS_MAX} GPUs")
-        modes = {uuid: _GpuModes(mig, compute) for uuid, mig, compute in _rows(self._optional_query(MODE_QUERY), 3)}
-        processes = _rows(self._optional_query(PROCESS_QUERY), 4)
+            raise GpuListingError(f"listed more than {GPUS_MAX} GPUs")
+        modes = {
+            uuid: _GpuModes(mig, compute) for uuid, mig, compute in _parse_csv(self._optional_query(MODE_QUERY), 3)
+        }
+        processes = _parse_csv(self._optional_query(PROCESS_QUERY), 4)
         return GpuListing(
             gpus=tuple(_parse_gpu(row, modes, processes) for row in rows),
             mig_instances=self._mig_instances() if with_mig_instances else None,
@@ -106,7 +108,7 @@ class NvidiaSmi:
         """
         status, text = self._run(query, CSV)
         if status not in (*_SUCCESS_STATUSES, *_UNSUPPORTED_STATUSES):
-            raise NoListing(f"{query} failed with status {status}")
+            raise GpuListingError(f"{query} failed with status {status}")
         return text
 
     def _mig_instances(self) -> tuple[str, ...] | None:
@@ -130,32 +132,32 @@ class NvidiaSmi:
                     start_new_session=True,
                 )
             except OSError as error:
-                raise NoListing(f"cannot be started: {error.strerror}") from None
+                raise GpuListingError(f"cannot be started: {error.strerror}") from None
             try:
                 status = process.wait(self._time_max_s)
             except subprocess.TimeoutExpired:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-                raise NoListing(f"did not respond within {self._time_max_s:g} s") from None
+                raise GpuListingError(f"did not respond within {self._time_max_s:g} s") from None
             output.seek(0)
             return _SmiOutput(status, output.read().decode(errors="replace"))
 
 
-def _fault(status: int, text: str) -> Problem | None:
+def _detect_fault(status: int, text: str) -> Problem | None:
     """Return a problem if nvidia-smi's status or output shows that the driver or a GPU is broken."""
     lines = [line for line in text.splitlines() if not line.upper().startswith("WARNING")]
-    for words, remedy in _REMEDIES.items():
+    for fault_text, remedy in _REMEDIES.items():
         for line in lines:
-            if words in line:
-                return _problem(f"reports {_quoted(line)}", remedy)
+            if fault_text in line:
+                return _driver_problem(f"reports {_quote_output(line)}", remedy)
     if status in _SUCCESS_STATUSES:
         return None
-    remedy = _LOAD_DRIVER if status in _NO_DRIVER_STATUSES else _RESTART
-    return _problem(f"failed with status {status}: {_quoted(text)}", remedy)
+    remedy = _LOAD_DRIVER_ADVICE if status in _NO_DRIVER_STATUSES else _RESTART_ADVICE
+    return _driver_problem(f"failed with status {status}: {_quote_output(text)}", remedy)
 
 
-def _problem(phrase: str, remedy: str) -> Problem:
+def _driver_problem(phrase: str, remedy: str) -> Problem:
     return Problem("gpu", f"no task gets a GPU, because {PROGRAM} {phrase}", remedy, "driver")
 
 
@@ -166,43 +168,43 @@ def _parse_gpu(row: list[str], modes_by_uuid: dict[str, _GpuModes], process_rows
     processes = []
     for gpu_uuid, pid, used_mib, command in process_rows:
         if gpu_uuid == uuid and pid != "[Not Supported]":
-            processes.append(GpuProcess(_number(pid), _program_name(command), _number(used_mib)))
-    if _number(memory_used_mib) is None:  # A Jetson reports no usage, and prints a row of [N/A] instead of a list.
+            processes.append(GpuProcess(_parse_int(pid), _program_name(command), _parse_int(used_mib)))
+    if _parse_int(memory_used_mib) is None:  # A Jetson reports no usage, and prints a row of [N/A] instead of a list.
         processes = [process for process in processes if process.pid is not None]
     return FoundGpu(
         index=index,
-        uuid=_known(uuid)[:UUID_CHARS_MAX],
-        model=_known(model),
-        memory_mib=_number(memory_mib),
-        memory_used_mib=_number(memory_used_mib),
-        load_percent=_number(load_percent),
+        uuid=_value_or_empty(uuid)[:UUID_CHARS_MAX],
+        model=_value_or_empty(model),
+        memory_mib=_parse_int(memory_mib),
+        memory_used_mib=_parse_int(memory_used_mib),
+        load_percent=_parse_int(load_percent),
         is_in_mig_mode=modes.mig == "Enabled",
         processes=tuple(processes),
-        compute_mode=_known(modes.compute),
+        compute_mode=_value_or_empty(modes.compute),
     )
 
 
 def _program_name(command: str) -> str:
     """Return a command's program name, without its directory and arguments, which are private. Empty if unknown."""
-    name = os.path.basename(_known(command).partition(" ")[0])
+    name = os.path.basename(_value_or_empty(command).partition(" ")[0])
     return "".join(character for character in name[:PROGRAM_CHARS_MAX] if character.isprintable())
 
 
-def _rows(text: str, count: int) -> list[list[str]]:
+def _parse_csv(text: str, field_count: int) -> list[list[str]]:
     """Split the lines that have `field_count` fields. The last field is a name, which can contain commas."""
-    rows = ([field.strip() for field in line.split(",", count - 1)] for line in text.split("\n"))
-    return [row for row in rows if len(row) == count]
+    rows = ([field.strip() for field in line.split(",", field_count - 1)] for line in text.split("\n"))
+    return [row for row in rows if len(row) == field_count]
 
 
-def _known(field: str) -> str:
+def _value_or_empty(field: str) -> str:
     """Return the field, or "" for a placeholder such as "[N/A]" or "[Not Supported]"."""
     return "" if field.startswith("[") else field
 
 
-def _number(field: str) -> int | None:
+def _parse_int(field: str) -> int | None:
     is_number = field.isascii() and field.isdecimal() and len(field) < 10
     return int(field) if is_number else None
 
 
-def _quoted(text: str) -> str:
+def _quote_output(text: str) -> str:
     return ascii(" ".join(text.split())[:QUOTED_CHARS_MAX])

@@ -18,17 +18,17 @@ _RUNTIME_TITLES = (b"Apptainer runtime parent", b"appinit")
 
 
 @cache
-def variables(shim_directory: str, home: str) -> Mapping[str, str]:
+def container_variables(shim_directory: str, home: str) -> Mapping[str, str]:
     """Return the environment variables that expose the task's files and home in any container it starts."""
-    top = PurePath(shim_directory).parents[1]  # Contains all scratch directories and the cache.
-    quoted = str(top).replace('"', '""')  # The value is a line of CSV.
-    found = {"APPTAINER_MOUNT": f'type=bind,"src={quoted}","dst={quoted}"'}
-    if PurePath(home).is_relative_to(top):
-        found["APPTAINER_HOME"] = home  # Apptainer ignores HOME, and such a user's account has `/` as its home.
-    return found
+    supervisor_directory = PurePath(shim_directory).parents[1]  # Contains all scratch directories and the cache.
+    quoted = str(supervisor_directory).replace('"', '""')  # The value is a line of CSV.
+    result = {"APPTAINER_MOUNT": f'type=bind,"src={quoted}","dst={quoted}"'}
+    if PurePath(home).is_relative_to(supervisor_directory):
+        result["APPTAINER_HOME"] = home  # Apptainer ignores HOME, and such a user's account has `/` as its home.
+    return result
 
 
-def runs_container() -> bool:
+def has_running_container() -> bool:
     """Whether any descendant of this process is a container runtime."""
     return any(map(is_runtime, process_tree.descendants()))
 

@@ -25,9 +25,9 @@ from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWa
 from taskd.worker.supervisor.shim.attempt_setup import AttemptSetup
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import LEFTOVERS_S, AttemptEnding, Interrupted
 from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
 from taskd.worker.supervisor.shim.launcher import CommandLauncher
+from taskd.worker.supervisor.shim.lifecycle import LEFTOVERS_S, AttemptLifecycle, Interrupted
 from taskd.worker.supervisor.shim.memory_monitor import MemoryMonitor
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import OomControls, SupervisorConnection
@@ -46,15 +46,17 @@ from taskd.worker.supervisor.workdirs import remove_contents
 RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files only if its directory is retained.
 
 
-def serve(supervisor: SupervisorConnection, oom: OomControls, directory: str, common: ProcessEnvironment) -> None:
+def serve(
+    supervisor: SupervisorConnection, oom: OomControls, directory: str, common_environment: ProcessEnvironment
+) -> None:
     """Run assignments sequentially until the connection closes or one leaves files or processes behind."""
     while (received := supervisor.next_assignment()) is not None:
         assignment, files = received
         if assignment.start.is_reader:
             supervisor.send(read_directory(supervisor, assignment, files))
         else:
-            paths = AttemptDirectory(directory, assignment.private_top)
-            attempt = ShimAttempt(supervisor, oom, paths, common, assignment, files)
+            paths = AttemptDirectory(directory, assignment.sandbox_root)
+            attempt = ShimAttempt(supervisor, oom, paths, common_environment, assignment, files)
             supervisor.send(attempt.run())
             if not remove_contents(directory) or attempt.processes.are_alive:
                 return
@@ -71,11 +73,11 @@ class ShimAttempt:
         supervisor: SupervisorConnection,
         oom: OomControls,
         directory: AttemptDirectory,
-        common: ProcessEnvironment,
+        common_environment: ProcessEnvironment,
         assignment: shim_msg.Assign,
         files: list[int],
     ) -> None:
-        config = AttemptConfig(assignment, directory, common)
+        config = AttemptConfig(assignment, directory, common_environment)
         descriptors = AttemptDescriptors(config, files)
         processes = Descendants()
         sessions = Sessions(has_terminal=config.command_line.has_terminal)
@@ -83,23 +85,23 @@ class ShimAttempt:
         spawner = ProcessSpawner(config, oom)
 
         # The event loop and the components that it drives in every phase.
-        ending = AttemptEnding(
+        lifecycle = AttemptLifecycle(
             time.monotonic(), config.start.timeout_s, config.start.grace_s, config.start.term_delay_s
         )
-        terminator = AttemptTerminator(supervisor, config, processes, ending)
+        terminator = AttemptTerminator(supervisor, config, processes, lifecycle)
         output = AttemptOutput(config, descriptors, terminator)
-        memory = MemoryMonitor(supervisor, config, oom, processes, ending, terminator, output, warnings)
+        memory = MemoryMonitor(supervisor, config, oom, processes, lifecycle, terminator, output, warnings)
         snapshots = AttemptSnapshots(supervisor, config, descriptors, terminator, output, warnings)
         checks = PeriodicChecks(supervisor, config, processes, output, memory, snapshots)
-        loop = ShimEventLoop(supervisor, config, processes, ending, terminator, output, memory, sessions, checks)
+        loop = ShimEventLoop(supervisor, config, processes, lifecycle, terminator, output, memory, sessions, checks)
 
         # The phases.
-        host = ShimSetupHost(supervisor, config, descriptors, ending, terminator, warnings, checks, loop, spawner)
+        host = ShimSetupHost(supervisor, config, descriptors, lifecycle, terminator, warnings, checks, loop, spawner)
         staging = Staging(config.transfer, directory.work, descriptors.stored.names, host.on_unpacked)
         retention = DirectoryRetention(supervisor, config, processes, staging)
         self._setup = AttemptSetup(config, descriptors, output, warnings, snapshots, loop, host, staging, retention)
         self._launcher = CommandLauncher(
-            supervisor, config, descriptors, processes, ending, output, snapshots, sessions, loop, spawner, retention
+            supervisor, config, descriptors, processes, lifecycle, output, snapshots, sessions, loop, spawner, retention
         )
         self._delivery = ResultDelivery(
             supervisor, config, processes, terminator, output, warnings, snapshots, loop, staging, retention
@@ -110,7 +112,7 @@ class ShimAttempt:
         self._descriptors = descriptors
         self._sessions = sessions
         self._warnings = warnings
-        self._ending = ending
+        self._lifecycle = lifecycle
         self._terminator = terminator
         self._output = output
         self._memory = memory
@@ -118,36 +120,40 @@ class ShimAttempt:
         self._loop = loop
         self._retention = retention
 
-    def run(self) -> shim_msg.AssignmentEnded:
+    def run(self) -> shim_msg.AssignmentFinished:
         """Run the attempt to completion. An exception in any step aborts the attempt and is included in its report."""
-        lacks_room = False
+        is_out_of_space = False
         try:
             stdin = self._setup.prepare()
             self._launcher.start_command(stdin, self._setup.activation_variables)
             self._wait_for_command()
-            self._launcher.end_sessions()
+            self._launcher.close_sessions()
             self._wait_for_leftovers()
             self._kill_leftovers()
-            self._memory.look_for_oom_kill()
+            self._memory.check_for_oom_kill()
             self._report_full_disk()
             self._upload_final_snapshot()
             self._send_results()
-            self._warn_of_private_directory()
+            self._warn_if_submit_dir_missed()
             status = self.processes.status
         except Interrupted:
-            status = -self._ending.last_signal  # As if the signal had reached the command at its first instruction.
-        except command.NotStarted as problem:
-            status = problem.status
-            lacks_room = problem.lacks_room
-            self._ending.abort(problem.error, Outcome.SPAWN_FAILED)
+            status = -self._lifecycle.last_signal  # As if the signal had reached the command at its first instruction.
+        except command.NotStarted as failure:
+            status = failure.status
+            is_out_of_space = failure.is_out_of_space
+            self._lifecycle.abort(failure.error, Outcome.SPAWN_FAILED)
         except Exception as error:
             status = None
-            bug = error_info("ShimFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc())
-            self._ending.abort(bug, Outcome.EXCEPTION)
+            internal_error = error_info(
+                "ShimFailed", f"taskd failed while running this task: {error!r}", traceback.format_exc()
+            )
+            self._lifecycle.abort(internal_error, Outcome.EXCEPTION)
             self._kill_leftovers()
         self._close()
-        ended = self._build_report(status)
-        return self._retention.keep_or_discard(ended, has_resumed=self._snapshots.has_begun, lacks_room=lacks_room)
+        result = self._build_report(status)
+        return self._retention.retain_or_discard(
+            result, has_resumed=self._snapshots.has_started, is_out_of_space=is_out_of_space
+        )
 
     def _wait_for_command(self) -> None:
         """Wait for the command to exit. Unless it exits almost immediately, save the list of known files meanwhile."""
@@ -158,9 +164,9 @@ class ShimAttempt:
 
     def _wait_for_leftovers(self) -> None:
         """Wait briefly for leftover processes to exit, and warn about those that are about to be killed."""
-        until = self._ending.leftovers_end_at(time.monotonic())
-        self._loop.wait_while(lambda: self.processes.are_alive and not self._ending.must_end_now, until)
-        if self.processes.are_alive and not self._ending.last_signal and (names := self.processes.names()):
+        deadline = self._lifecycle.leftovers_deadline(time.monotonic())
+        self._loop.wait_while(lambda: self.processes.are_alive and not self._lifecycle.must_stop_now, deadline)
+        if self.processes.are_alive and not self._lifecycle.last_signal and (names := self.processes.names()):
             self._warnings.add(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
                 "If they have work to do, end the script with `wait`"
@@ -177,12 +183,14 @@ class ShimAttempt:
 
     def _report_full_disk(self) -> None:
         """Attribute a failure to a full disk if there is one, because many programs exit silently on write errors."""
-        has_failed_by_itself = self._config.start.is_command and self.processes.status and not self._ending.last_signal
-        if has_failed_by_itself and (why := self._setup.why_no_space()):
-            self._terminator.fail(error_info("DiskFull", f"the command failed, and {why}"))
+        has_failed_unsignaled = (
+            self._config.start.is_command and self.processes.status and not self._lifecycle.last_signal
+        )
+        if has_failed_unsignaled and (reason := self._setup.disk_full_reason()):
+            self._terminator.fail(error_info("DiskFull", f"the command failed, and {reason}"))
 
     def _upload_final_snapshot(self) -> None:
-        if not self._snapshots.has_begun:
+        if not self._snapshots.has_started:
             return
         self._snapshots.fail_if_paths_conflict()
         self._delivery.send_final_snapshot(self._build_report(self.processes.status))
@@ -191,20 +199,20 @@ class ShimAttempt:
         if self._config.transfer.fetch and not self._snapshots.is_directory_replaced:
             self._delivery.send_results(self._build_report(self.processes.status))
 
-    def _warn_of_private_directory(self) -> None:
+    def _warn_if_submit_dir_missed(self) -> None:
         """Warn if the command should have run in its submitter's directory but ran in a scratch directory.
 
         A command that runs as another user gets no warning, because it never starts in the submitter's directory.
         """
-        wanted = self._config.command_line.submit_dir
+        submit_dir = self._config.command_line.submit_dir
         if (
-            wanted is not None
+            submit_dir is not None
             and self._launcher.missed_submit_dir
             and self._config.start.is_command
             and self._config.command_line.runs_as_submitter
         ):
             self._warnings.add(
-                f"the command ran in a scratch directory, because its worker cannot enter your {wanted.path}"
+                f"the command ran in a scratch directory, because its worker cannot enter your {submit_dir.path}"
             )
 
     def _close(self) -> None:
@@ -215,17 +223,17 @@ class ShimAttempt:
         self._descriptors.close()
         self._output.close()
 
-    def _build_report(self, status: int | None) -> shim_msg.AssignmentEnded:
+    def _build_report(self, status: int | None) -> shim_msg.AssignmentFinished:
         """Build the attempt's outcome and report so far. `status` is an exit code or a negated signal number."""
         result = b""
         peak_bytes = self._memory.peak_bytes()
-        error = self._ending.error
+        error = self._lifecycle.error
         if error is not None and error.type == MEMORY_FULL:
             error = memory_full(peak_bytes)  # The size of the killed process is known only after it exits.
         if self._config.start.is_command and self.processes.status is not None:
-            result, own_error = self._config.directory.read_result(has_failed=status != 0)
-            error = error or own_error
-        self._output.read_metrics(has_ended=True)
+            result, reported_error = self._config.directory.read_result(has_failed=status != 0)
+            error = error or reported_error
+        self._output.read_metrics(is_final=True)
         report = Report(
             exit_code=status if status is not None and status >= 0 else None,
             signal=-status if status is not None and status < 0 else None,
@@ -238,4 +246,6 @@ class ShimAttempt:
             missed_submit_dir=self._launcher.missed_submit_dir,
             warnings=tuple(self._warnings.texts),
         )
-        return shim_msg.AssignmentEnded(self._ending.outcome(report), self.processes.ended_utc or time.time(), report)
+        return shim_msg.AssignmentFinished(
+            self._lifecycle.outcome(report), self.processes.exited_utc or time.time(), report
+        )

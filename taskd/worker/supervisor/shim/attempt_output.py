@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, encodable, error_info
-from taskd.curves.newest import POINTS_COPIED, OutputTails
-from taskd.curves.queries import CopiedOutput, CopiedStream
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, error_info, escape_surrogates
+from taskd.curves.newest import POINTS_KEPT_FOR_RESUME, OutputTails
+from taskd.curves.queries import SnapshotOutput, SnapshotStream
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
 from taskd.worker.supervisor.shim.output import OutputCopier, OutputLost
@@ -29,7 +29,7 @@ class AttemptOutput:
         self._descriptors = descriptors
         self._terminator = terminator
         self.streams: list[OutputCopier] = []
-        self._tails = OutputTails(POINTS_COPIED) if self._config.start.chain else OutputTails()
+        self._tails = OutputTails(POINTS_KEPT_FOR_RESUME) if self._config.start.chain else OutputTails()
         self._lock = threading.RLock()  # guards `streams` and `_tails`, which the snapshot thread reads
         self._piped_positions = STANDARD_STREAMS if self._config.start.is_command else self._config.start.piped
 
@@ -53,22 +53,22 @@ class AttemptOutput:
         for output in readable:
             # The other pipes carry a handler's replies. A call's output must reach the worker before its reply does.
             if output in self.streams[len(STANDARD_STREAMS) :]:
-                for printed in self.streams[: len(STANDARD_STREAMS)]:
-                    self._write(printed.copy_rest)
-            self._write(output.copy_some if self._config.start.is_command else output.copy)
+                for standard_stream in self.streams[: len(STANDARD_STREAMS)]:
+                    self._write_or_fail(standard_stream.drain)
+            self._write_or_fail(output.copy_batch if self._config.start.is_command else output.copy)
 
     def copy_rest(self) -> None:
         for output in self.streams:
-            self._write(output.copy_rest)
+            self._write_or_fail(output.drain)
 
     def write_notice(self, text: str) -> None:
         """Append a taskd message to the command's stderr."""
-        self._write(lambda: self.streams[1].write(f"taskd: {text}\n".encode()))
+        self._write_or_fail(lambda: self.streams[1].write(f"taskd: {text}\n".encode()))
 
-    def read_metrics(self, *, has_ended: bool) -> bool:
+    def read_metrics(self, *, is_final: bool) -> bool:
         """Update `metrics` from the new output, and return whether they have changed."""
         with self._lock:
-            return self._tails.read(has_ended=has_ended)
+            return self._tails.read(has_ended=is_final)
 
     def encode_for_snapshot(self) -> bytes:
         """Encode the metrics and the tails of stdout and stderr, which are stored with each snapshot.
@@ -79,8 +79,8 @@ class AttemptOutput:
             streams = []
             for tail, output in zip(self._tails.streams, self.streams, strict=True):
                 tail.read(has_ended=False)
-                streams.append(CopiedStream(tail.series(), *output.tail()))
-            return msgspec.msgpack.encode(CopiedOutput(self._config.start.name, *streams))
+                streams.append(SnapshotStream(tail.series(), *output.tail()))
+            return msgspec.msgpack.encode(SnapshotOutput(self._config.start.name, *streams))
 
     def close(self) -> None:
         for output in self.streams:
@@ -92,20 +92,22 @@ class AttemptOutput:
         A command's output is also scanned for metrics. With `resume`, its tail is buffered for snapshots.
         """
         if self._config.start.is_command:
-            kept_bytes = self._config.environment.settings.output_bytes_max
+            retained_bytes = self._config.environment.settings.output_bytes_max
             tail = self._tails.streams[position]
-            copied_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
-            return OutputCopier(self._descriptors.passed[position], kept_bytes, wait_for_space, tail.add, copied_bytes)
+            snapshot_tail_bytes = OUTPUT_TAIL_BYTES if self._config.start.chain else 0
+            return OutputCopier(
+                self._descriptors.passed[position], retained_bytes, wait_for_space, tail.add, snapshot_tail_bytes
+            )
         bytes_max = CALL_OUTPUT_BYTES_MAX if position in STANDARD_STREAMS else None  # None: a reply pipe
         return OutputCopier(self._descriptors.passed[position], bytes_max, wait_for_space)
 
-    def _write(self, write: Callable[[], object]) -> None:
+    def _write_or_fail(self, write: Callable[[], object]) -> None:
         """Call `write` under the output lock, and fail the attempt if its output cannot be stored."""
         try:
             with self._lock:
                 write()
-        except OutputLost as problem:
-            self._terminator.fail(error_info("OutputLost", str(problem)))
+        except OutputLost as error:
+            self._terminator.fail(error_info("OutputLost", str(error)))
 
 
 class AttemptWarnings:
@@ -117,4 +119,4 @@ class AttemptWarnings:
     def add(self, text: str) -> None:
         # When full, replace the last warning with the newest, because the final warnings are summaries.
         self.texts[WARNINGS_MAX - 1 :] = []
-        self.texts.append(encodable(text[:WARNING_CHARS_MAX]))
+        self.texts.append(escape_surrogates(text[:WARNING_CHARS_MAX]))

@@ -86,14 +86,14 @@ class AttemptSetup:
         self._host.finish()
         return stdin
 
-    def why_no_space(self) -> str:
+    def disk_full_reason(self) -> str:
         """Return a message if the disk of the command's directory or output is full, otherwise ""."""
-        for place, name in (
+        for path_or_fd, name in (
             (self._config.directory.work, "its scratch directory"),
             (self._descriptors.passed[0], "its output"),
         ):
             with contextlib.suppress(OSError):  # The command may have removed its directory.
-                if problem := check_space(place, name):
+                if problem := check_space(path_or_fd, name):
                     return problem.text
         return ""
 
@@ -103,7 +103,7 @@ class AttemptSetup:
         Any failure is a machine error, because the supervisor chose all of these paths.
         """
         try:
-            self._config.directory.make()
+            self._config.directory.create()
             for path in self._config.assignment.cached.values():
                 os.stat(path)
         except OSError as error:
@@ -115,8 +115,8 @@ class AttemptSetup:
 
         Empty files can often still be created, so the command would otherwise start and then fail.
         """
-        if why := self.why_no_space():
-            raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
+        if reason := self.disk_full_reason():
+            raise command.NotStarted(MACHINE_ERROR, reason, command.SETUP_FAILED_STATUS)
 
     def _open_stdin(self) -> int:
         """Return the descriptor for the command's standard input: a new file with the task's input, or /dev/null."""
@@ -158,5 +158,5 @@ class AttemptSetup:
 
 def _setup_failure(error: OSError | TaskdError) -> command.NotStarted:
     message = f"its files cannot be put in place: {describe(error)}"
-    lacks_room = isinstance(error, OSError) and error.errno == errno.ENOSPC
-    return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, lacks_room=lacks_room)
+    is_out_of_space = isinstance(error, OSError) and error.errno == errno.ENOSPC
+    return command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS, is_out_of_space=is_out_of_space)

@@ -14,23 +14,23 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.util.system import linux
 from taskd.util.system.private_files import sync_directory
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 
 MARKER = "complete"  # Contains the directory's size in bytes (0 for data) and its inode count.
-_FILLING = "filling-"
+_FILLING_PREFIX = "filling-"
 _MARKER_BYTES_MAX = 40
 
 
 def recorded_usage(path: str) -> DiskUsage | None:
     """Return the recorded size of a complete directory, or None if it is incomplete."""
-    words = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
-    are_numbers = all(word.isdigit() for word in words)
-    if not words or not are_numbers:
+    fields = read_if_possible(f"{path}/{MARKER}", _MARKER_BYTES_MAX).split()[:2]
+    are_numbers = all(field.isdigit() for field in fields)
+    if not fields or not are_numbers:
         return None
-    return DiskUsage(*map(int, words))
+    return DiskUsage(*map(int, fields))
 
 
 @contextlib.contextmanager
@@ -65,37 +65,37 @@ def filling(path: str) -> Iterator[None]:
     descriptor, temporary = tempfile.mkstemp(dir=path)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        mark = f"{path}/{_FILLING}{os.path.basename(temporary)}"
-        os.rename(temporary, mark)
+        marker_path = f"{path}/{_FILLING_PREFIX}{os.path.basename(temporary)}"
+        os.rename(temporary, marker_path)
         sync_directory(Path(path))
         try:
             yield
         finally:
             linux.sync_file_system(descriptor)
-            Path(mark).unlink(missing_ok=True)
+            Path(marker_path).unlink(missing_ok=True)
     finally:
         os.close(descriptor)
 
 
-def distrust(path: str) -> None:
+def mark_untrusted(path: str) -> None:
     """Mark a directory's content as unreliable, as an interrupted `filling` would. Raises OSError."""
-    Path(path, f"{_FILLING}failed").touch()
+    Path(path, f"{_FILLING_PREFIX}failed").touch()
 
 
-def abandoned_marks(path: str) -> list[str]:
+def abandoned_markers(path: str) -> list[str]:
     """Return the `filling` markers that no shim holds. If there are any, the directory cannot be trusted."""
-    found = []
-    for mark in glob.glob(f"{glob.escape(path)}/{_FILLING}*"):
-        with contextlib.suppress(OSError), open(mark, "rb") as file:
+    abandoned = []
+    for marker_path in glob.glob(f"{glob.escape(path)}/{_FILLING_PREFIX}*"):
+        with contextlib.suppress(OSError), open(marker_path, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if os.path.exists(mark):
-                found.append(mark)
-    return found
+            if os.path.exists(marker_path):
+                abandoned.append(marker_path)
+    return abandoned
 
 
 def measure(path: str) -> DiskUsage:
     """Return the disk usage of a directory's contents. Raises OSError."""
-    sizes = [_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names]
+    sizes = [_size_per_link(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names]
     return DiskUsage(sum(sizes), len(sizes))
 
 
@@ -106,7 +106,7 @@ def mark_complete(path: str, usage: DiskUsage) -> None:
         marker.write(f"{usage.size_bytes} {usage.inodes}")
 
 
-def _share_of(path: str) -> int:
+def _size_per_link(path: str) -> int:
     """Return a file's size divided by its hard link count. Environments share their files with uv's downloads."""
     try:
         status = os.lstat(path)

@@ -20,28 +20,28 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from taskd.files.left_files import DiskUsage
+from taskd.files.leftover_files import DiskUsage
 from taskd.files.tar import name_bytes
 from taskd.worker.supervisor.shim import cached_directory
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 from taskd.worker.supervisor.workdirs import remove_contents
 
 RECORD = "record"  # Its mtime is the time of the last verification.
-CHECK_S = 60.0
-QUICK_NAMES_MAX = 1000  # This many names take only milliseconds, so they are verified for every attempt.
+VERIFY_INTERVAL_S = 60.0
+ALWAYS_VERIFIED_NAMES_MAX = 1000  # This many names take only milliseconds, so they are verified for every attempt.
 _COPY_PREFIX = "files"
 _RECORD_BYTES_MAX = 1000
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-class Copy(NamedTuple):
+class LockedCopy(NamedTuple):
     """One copy of the data in its cache directory. No shim removes it until the `lock` descriptor is closed."""
 
     path: str
     lock: int
 
 
-class Description(Struct, frozen=True):
+class TreeFingerprint(Struct, frozen=True):
     """The entry count and metadata checksums of a directory tree. Checksums are sums, so order does not matter."""
 
     names: int
@@ -51,7 +51,7 @@ class Description(Struct, frozen=True):
 
 class _Record(Struct, frozen=True):
     directory: str  # the name of the newest copy
-    description: Description
+    description: TreeFingerprint
 
 
 def checksum_of(name: str, status: os.stat_result) -> int:
@@ -59,7 +59,7 @@ def checksum_of(name: str, status: os.stat_result) -> int:
     return zlib.crc32(b"%s %d %d %d" % (name_bytes(name), status.st_mode, status.st_size, status.st_mtime_ns))
 
 
-def describe(copy: str) -> Description:
+def fingerprint_tree(path: str) -> TreeFingerprint:
     """Count and checksum everything under a directory, without following symlinks. Raises OSError."""
     names = 0
     files_checksum = 0
@@ -67,7 +67,7 @@ def describe(copy: str) -> Description:
     prefixes = [""]
     while prefixes:
         prefix = prefixes.pop()
-        directory = os.open(f"{copy}/{prefix}", _OPEN_DIRECTORY)
+        directory = os.open(f"{path}/{prefix}", _OPEN_DIRECTORY)
         try:
             with os.scandir(directory) as dir_entries:
                 for dir_entry in dir_entries:
@@ -83,10 +83,10 @@ def describe(copy: str) -> Description:
                         others_checksum += checksum_of(name, dir_entry.stat(follow_symlinks=False))
         finally:
             os.close(directory)
-    return Description(names, files_checksum, others_checksum)
+    return TreeFingerprint(names, files_checksum, others_checksum)
 
 
-def open_if_recent(cached_path: str) -> Copy | None:
+def open_if_recent(cached_path: str) -> LockedCopy | None:
     """Lock and return the newest copy if it was verified within VERIFY_INTERVAL_S and is intact, otherwise None.
 
     This is the fast path, and needs no lock on `cached_path`.
@@ -95,17 +95,17 @@ def open_if_recent(cached_path: str) -> Copy | None:
         age_s = time.time() - os.stat(f"{cached_path}/{RECORD}").st_mtime
     except OSError:
         return None
-    return _open(cached_path, checks_any_size=False) if abs(age_s) < CHECK_S else None
+    return _open_newest(cached_path, always_verify=False) if abs(age_s) < VERIFY_INTERVAL_S else None
 
 
-def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
+def open_or_create(cached_path: str, populate: Callable[[str], TreeFingerprint]) -> LockedCopy:
     """Lock and return an intact copy of the data, creating one if necessary. The caller must lock `cached_path`.
 
     `populate` fills an empty directory and returns its fingerprint. Raises OSError and anything that `populate` raises.
     """
     if copy := open_if_recent(cached_path):  # Another shim did the work in the meantime.
         return copy
-    if copy := _open(cached_path, checks_any_size=True):
+    if copy := _open_newest(cached_path, always_verify=True):
         with contextlib.suppress(OSError):  # The next attempt checks again.
             os.utime(f"{cached_path}/{RECORD}")
         _remove_unused_copies(cached_path)
@@ -116,7 +116,7 @@ def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
     _remove_unused_copies(cached_path)
     path = tempfile.mkdtemp(prefix=f"{_COPY_PREFIX}-", dir=cached_path)
     try:
-        record = _Record(os.path.basename(path), make(path))
+        record = _Record(os.path.basename(path), populate(path))
         with open(f"{cached_path}/{RECORD}", "wb") as file:
             file.write(msgspec.json.encode(record))
         # The supervisor gets the size of data from its parts.
@@ -124,7 +124,7 @@ def open_or_make(cached_path: str, make: Callable[[str], Description]) -> Copy:
     except Exception:
         _remove_unused_copies(cached_path)  # Otherwise a disk that this copy filled would stay full.
         raise
-    return Copy(path, _lock(path, fcntl.LOCK_SH))
+    return LockedCopy(path, _lock(path, fcntl.LOCK_SH))
 
 
 def newest_copy(cached_path: str) -> str:
@@ -133,7 +133,7 @@ def newest_copy(cached_path: str) -> str:
     return "" if record is None else f"{cached_path}/{record.directory}"
 
 
-def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
+def _open_newest(cached_path: str, *, always_verify: bool) -> LockedCopy | None:
     """Lock and return the newest copy, or None if there is none or it differs from its record.
 
     A large copy is verified only if `always_verify` is set or the copy has been emptied.
@@ -142,17 +142,17 @@ def _open(cached_path: str, *, checks_any_size: bool) -> Copy | None:
     if record is None:
         return None
     path = f"{cached_path}/{record.directory}"
-    with contextlib.suppress(OSError), contextlib.ExitStack() as unless_intact:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as cleanup:
         lock = _lock(path, fcntl.LOCK_SH)
-        unless_intact.callback(os.close, lock)
-        must_check = checks_any_size or record.description.names <= QUICK_NAMES_MAX or not os.listdir(path)
+        cleanup.callback(os.close, lock)
+        must_verify = always_verify or record.description.names <= ALWAYS_VERIFIED_NAMES_MAX or not os.listdir(path)
         # Another shim may have replaced the copy before we had its lock.
         if _read_record(cached_path) != record:
             return None
-        if must_check and describe(path) != record.description:
+        if must_verify and fingerprint_tree(path) != record.description:
             return None
-        unless_intact.pop_all()
-        return Copy(path, lock)
+        cleanup.pop_all()
+        return LockedCopy(path, lock)
     return None
 
 
@@ -165,11 +165,11 @@ def _read_record(cached_path: str) -> _Record | None:
         return None
 
 
-def _lock(directory: str, kind: int) -> int:
+def _lock(directory: str, lock_mode: int) -> int:
     """Lock a directory without blocking and return the descriptor. Raises OSError, including on a lock conflict."""
     descriptor = os.open(directory, _OPEN_DIRECTORY)
     try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, lock_mode | fcntl.LOCK_NB)
     except OSError:
         os.close(descriptor)
         raise

@@ -24,35 +24,37 @@ SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures
 class NotStarted(Exception):
     """The command cannot be started. `status` is the exit code that a shell would give."""
 
-    def __init__(self, kind: str, message: str, status: int, *, lacks_room: bool = False) -> None:
+    def __init__(self, kind: str, message: str, status: int, *, is_out_of_space: bool = False) -> None:
         super().__init__(message)
         self.error = error_info(kind, message)
         self.status = status
-        self.lacks_room = lacks_room  # The disk filled up during setup.
+        self.is_out_of_space = is_out_of_space  # The disk filled up during setup.
 
 
-def require_software(line: CommandLine) -> None:
+def require_software(command_line: CommandLine) -> None:
     """Raise NotStarted if the task's environment is gone, since PATH would silently fall back to system programs."""
-    if line.software and not os.access(f"{line.software}/bin", os.X_OK):
-        message = f"its software is not available: {line.software}/bin does not exist, or its user cannot enter it"
+    if command_line.software and not os.access(f"{command_line.software}/bin", os.X_OK):
+        message = (
+            f"its software is not available: {command_line.software}/bin does not exist, or its user cannot enter it"
+        )
         raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
 
 
-def require_program(line: CommandLine, environment: dict[str, str]) -> str:
+def require_program(command_line: CommandLine, environment: dict[str, str]) -> str:
     """Return the file that a shell would try to run from the current directory. Raises NotStarted."""
-    if not line.argv or not line.argv[0]:
+    if not command_line.argv or not command_line.argv[0]:
         raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
     path = environment.get("PATH", os.defpath)
-    program = programs.find_program(line.argv[0], path)
+    program = programs.find_program(command_line.argv[0], path)
     if program is None:
         # Anyone who can view the task sees this message.
-        message = programs.why_not_found(line.argv[0], "a secret" if line.has_secret_path else path)
+        message = programs.not_found_message(command_line.argv[0], "a secret" if command_line.has_secret_path else path)
         raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS)
-    if os.path.isabs(line.argv[0]):
+    if os.path.isabs(command_line.argv[0]):
         try:
             os.stat(program)
         except FileNotFoundError as error:
-            message = programs.why_not_started(error, program)
+            message = programs.exec_error_message(error, program)
             raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS) from None
         except (OSError, ValueError):
             pass  # `start_process` explains these.
@@ -60,7 +62,7 @@ def require_program(line: CommandLine, environment: dict[str, str]) -> str:
 
 
 def start_process(
-    line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None, program: str = ""
+    command_line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None, program: str = ""
 ) -> int:
     """Start a process in the current directory and a new process group, and return its PID. Raises NotStarted.
 
@@ -71,21 +73,23 @@ def start_process(
         cgroup: An open `cgroup.procs` of the cgroup that the process joins before exec.
         program: The result of `require_program`, if the caller already has it.
     """
-    program = program or require_program(line, environment)
-    name = line.argv[0]
+    program = program or require_program(command_line, environment)
+    name = command_line.argv[0]
     try:
         try:
-            return _spawn(program, line.argv, environment, files, cgroup)
+            return _spawn(program, command_line.argv, environment, files, cgroup)
         except OSError as error:
             if error.errno != errno.ENOEXEC or not programs.is_shell_script(program):
                 raise
-            return _spawn(programs.SHELL, (programs.SHELL, program, *line.argv[1:]), environment, files, cgroup)
+            return _spawn(programs.SHELL, (programs.SHELL, program, *command_line.argv[1:]), environment, files, cgroup)
     except OSError as error:
-        message = programs.why_not_started(error, program, shown=name if line.has_secret_path else program)
+        message = programs.exec_error_message(
+            error, program, display_name=name if command_line.has_secret_path else program
+        )
         # A task cannot choose the disk that its sent files are placed on.
         is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
         kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)
-        raise NotStarted(kind, message, programs.status_of(error)) from None
+        raise NotStarted(kind, message, programs.exit_code_for_exec_error(error)) from None
     except ValueError as error:  # A NUL character, or "=" in a variable name.
         raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
 
@@ -98,12 +102,12 @@ def _spawn(
     Popen cannot renumber descriptors above 2, so those are first duplicated onto the shim's reserved descriptors, which
     are reset to /dev/null afterward.
     """
-    stdin, stdout, stderr, *others = files
-    inherited = INHERITED_DESCRIPTORS[: len(others)]
+    stdin, stdout, stderr, *extra_fds = files
+    inherited = INHERITED_DESCRIPTORS[: len(extra_fds)]
     has_terminal = os.isatty(stdout)
     try:
-        for descriptor, number in zip(others, inherited, strict=True):
-            os.dup2(descriptor, number)
+        for descriptor, target_fd in zip(extra_fds, inherited, strict=True):
+            os.dup2(descriptor, target_fd)
         with _before_exec(cgroup, has_terminal=has_terminal) as prepare:
             process = subprocess.Popen(
                 argv,
@@ -118,8 +122,8 @@ def _spawn(
                 preexec_fn=prepare,  # noqa: PLW1509  # it takes no lock that another thread could hold
             )
     finally:
-        for number in inherited:
-            os.dup2(0, number, inheritable=False)
+        for target_fd in inherited:
+            os.dup2(0, target_fd, inheritable=False)
     process.returncode = 0  # The shim waits for the process, so Popen must not.
     return process.pid
 

@@ -20,7 +20,7 @@ from taskd.files import tar
 from taskd.files.archive import read_members
 from taskd.files.new_tree import NewTree
 from taskd.files.staging import Staging
-from taskd.worker.supervisor.shim.checked_copy import Description, checksum_of, describe, newest_copy
+from taskd.worker.supervisor.shim.checked_copy import TreeFingerprint, checksum_of, fingerprint_tree, newest_copy
 from taskd.worker.supervisor.workdirs import remove_contents
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -34,7 +34,7 @@ class _Listing(Struct, frozen=True):
     others: bytes  # an archive of its directories and links
 
 
-class CopyMaker:
+class DataCopyBuilder:
     """Builds the data copy for one cache directory. `parts` maps archive names to descriptors."""
 
     def __init__(self, cached_path: str, parts: Mapping[str, int], staging: Staging) -> None:
@@ -42,45 +42,49 @@ class CopyMaker:
         self._parts = parts
         self._staging = staging
 
-    def make(self, copy: str, others: Mapping[str, str]) -> Description:
+    def build(self, destination: str, other_versions: Mapping[str, str]) -> TreeFingerprint:
         """Fill the empty directory `destination`. Raises OSError or TaskdError.
 
         `other_versions` maps part names to the cache directories of other versions that contain them.
         """
-        if others:
+        if other_versions:
             # The other version may have been modified, or may be removed concurrently.
             with contextlib.suppress(OSError, ValueError, InvalidRequest, ProtocolError):
-                if description := self._fill(copy, others):
-                    return description
-            remove_contents(copy)
-        if description := self._fill(copy, {}):
-            return description
+                if fingerprint := self._fill(destination, other_versions):
+                    return fingerprint
+            remove_contents(destination)
+        if fingerprint := self._fill(destination, {}):
+            return fingerprint
         raise FilesDamaged("data in the cache was changed while it was being unpacked")
 
-    def _fill(self, copy: str, others: Mapping[str, str]) -> Description | None:
+    def _fill(self, destination: str, other_versions: Mapping[str, str]) -> TreeFingerprint | None:
         """Hard-link the parts found in `other_versions` into `destination`, and unpack the rest.
 
         Returns the fingerprint of the copy, or None if its files do not match the parts' checksums.
         """
-        self._staging.require_space([archive for part, archive in self._parts.items() if part not in others])
+        self._staging.require_space([archive for part, archive in self._parts.items() if part not in other_versions])
         files_checksum = 0
-        with self._staging.new_tree(copy, is_read_only=True) as tree:
+        with self._staging.new_tree(destination, is_read_only=True) as tree:
             for part, archive in self._parts.items():
-                listing = _link(tree, part, others[part]) if part in others else self._unpack(tree, archive)
+                listing = (
+                    _link_part(tree, part, other_versions[part])
+                    if part in other_versions
+                    else self._unpack_part(tree, archive)
+                )
                 files_checksum += listing.files_checksum
                 with open(_listing_path(self._cached_path, part), "wb") as file:
                     file.write(msgspec.msgpack.encode(listing))
-        os.chmod(copy, stat.S_IRUSR | stat.S_IXUSR)
-        description = describe(copy)
-        return description if description.files_checksum == files_checksum else None
+        os.chmod(destination, stat.S_IRUSR | stat.S_IXUSR)
+        fingerprint = fingerprint_tree(destination)
+        return fingerprint if fingerprint.files_checksum == files_checksum else None
 
-    def _unpack(self, tree: NewTree, archive: int) -> _Listing:
+    def _unpack_part(self, tree: NewTree, archive: int) -> _Listing:
         """Unpack one part into the tree, and return the listing that later versions use to link its files."""
         if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
             raise FilesDamaged("data in the cache was changed or removed, and has to be downloaded again")
         files = []
         checksums = []
-        others = []
+        directories_and_links = []
 
         def on_file(name: str, status: os.stat_result) -> None:
             files.append(tar.name_bytes(name))
@@ -91,11 +95,11 @@ class CopyMaker:
             for header, content in read_members(file):
                 tree.add(header, content, on_file)
                 if header.is_directory or header.is_link:
-                    others.append(tar.encode(msgspec.structs.replace(header, size=0)))
-        return _Listing(files, sum(checksums), b"".join([*others, tar.END]))
+                    directories_and_links.append(tar.encode(msgspec.structs.replace(header, size=0)))
+        return _Listing(files, sum(checksums), b"".join([*directories_and_links, tar.END]))
 
 
-def _link(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
+def _link_part(tree: NewTree, part: str, other_cached_path: str) -> _Listing:
     """Add one part to the tree by hard-linking another version's files, and return the part's listing."""
     with open(_listing_path(other_cached_path, part), "rb") as file:
         listing = msgspec.msgpack.decode(file.read(), type=_Listing)

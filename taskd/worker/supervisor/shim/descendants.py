@@ -18,12 +18,12 @@ class Descendants:
     def __init__(self) -> None:
         self.first_pid = 0
         self.status: int | None = None  # the first process's exit code, or negated signal number
-        self.ended_utc = 0.0  # when the first process exited
+        self.exited_utc = 0.0  # when the first process exited
         self.are_alive = False  # whether any process is left
         self.cpu_s = 0.0  # total CPU time of the exited processes
         self.resident_peak_bytes = 0  # of the largest exited process; 0 if unknown
         self.checked_peak_bytes = 0  # the highest usage measured by `exceeds_memory`
-        self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` is as above
+        self.on_child_exited: Callable[[int, int], None] = lambda pid, status: None  # `status` is as above
 
     def add_first(self, pid: int) -> None:
         """Record the first process, which has just been started."""
@@ -44,10 +44,10 @@ class Descendants:
                 linux.stop_tracing(pid, status)
                 continue
             self._add_usage(usage)
-            self.on_child_ended(pid, os.waitstatus_to_exitcode(status))
+            self.on_child_exited(pid, os.waitstatus_to_exitcode(status))
             if pid == self.first_pid and self.status is None:
                 self.status = os.waitstatus_to_exitcode(status)
-                self.ended_utc = time.time()
+                self.exited_utc = time.time()
 
     def terminate(self) -> None:
         """Send SIGTERM to all processes, followed by SIGCONT because a stopped process would not handle it."""
@@ -62,18 +62,18 @@ class Descendants:
         """
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signal_number: int) -> None:
         """Send a signal to all processes."""
-        process_tree.signal_groups(process_tree.descendants(), number)
+        process_tree.signal_groups(process_tree.descendants(), signal_number)
 
     def names(self) -> list[str]:
         """Return the names of the remaining processes."""
         return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]
 
-    def exceed(self, memory_bytes: int) -> bool:
+    def exceeds_memory(self, memory_bytes: int) -> bool:
         """Whether the processes together use more than `memory_bytes`."""
         pids = process_tree.descendants()
-        if sum(process_tree.memory_of(pid).own_bytes for pid in pids) <= memory_bytes:
+        if sum(process_tree.memory_of(pid).non_file_bytes for pid in pids) <= memory_bytes:
             return False  # The exact figure takes 10 ms per GiB, and can only be smaller.
         used_bytes = process_tree.used_bytes(pids)
         if used_bytes > memory_bytes:  # A process that exits mid-count shifts its share to the others.

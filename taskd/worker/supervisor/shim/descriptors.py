@@ -16,11 +16,11 @@ class AttemptDescriptors:
         self.cgroup = files[config.start.descriptors] if config.assignment.has_cgroup else None
         self.freezer = files[-1] if config.assignment.has_freezer else None
         self._open_files = files
-        given = files[: config.start.descriptors]  # see StartProcess
-        inherited = 2 if config.start.is_command else len(given) - config.start.stored
-        self.passed = given[:inherited]  # what the first process writes to or inherits, starting with stdout
-        self.inputs = given.pop() if config.command_line.has_inputs else None
-        self.stored = StoredFiles.of(config.transfer, given[inherited:])
+        received = files[: config.start.descriptors]  # see StartProcess
+        inherited_count = 2 if config.start.is_command else len(received) - config.start.input_fd_count
+        self.passed = received[:inherited_count]  # what the first process writes to or inherits, starting with stdout
+        self.inputs = received.pop() if config.command_line.has_inputs else None
+        self.stored = StoredFiles.from_descriptors(config.transfer, received[inherited_count:])
 
     def close_at_end(self, descriptor: int) -> None:
         self._open_files.append(descriptor)

@@ -17,7 +17,7 @@ from taskd.worker.supervisor.shim.command import NotStarted
 
 CD_FAILED_STATUS = 1  # as after `cd DIRECTORY && COMMAND`
 NO_HOME = "/nonexistent"  # By convention, the home of an account that is meant to have none.
-_BETWEEN_WORDS = re.compile(r"""[\s"'`=;&|<>()]+""")  # in a shell command line, or in --option=value
+_SHELL_SEPARATORS = re.compile(r"""[\s"'`=;&|<>()]+""")  # in a shell command line, or in --option=value
 
 
 def require_home(home: str) -> None:
@@ -30,7 +30,7 @@ def require_home(home: str) -> None:
         return
     except OSError as error:
         message = f"the home directory {home} is not available: {error.strerror}. Mount or create it, or set HOME"
-        raise _not_mounted(message, home) from None
+        raise _not_mounted_error(message, home) from None
 
 
 def require_mounts(argv: Sequence[str]) -> None:
@@ -38,25 +38,27 @@ def require_mounts(argv: Sequence[str]) -> None:
 
     The path can be a whole argument or a shell word within one.
     """
-    words = (word for argument in argv for word in (argument, *_BETWEEN_WORDS.split(argument)))
+    words = (word for argument in argv for word in (argument, *_SHELL_SEPARATORS.split(argument)))
     paths = dict.fromkeys(filter(os.path.isabs, words))
     if not paths or not mounts.missing_mounts():
         return
     for path in paths:
         # Check the path first, because that triggers automounts.
         if not os.path.exists(path) and _missing_mount(path):
-            raise _not_mounted(f"{path} in its command is not available", path)
+            raise _not_mounted_error(f"{path} in its command is not available", path)
 
 
-def enter_submit_dir(wanted: SubmitDir) -> bool:
+def enter_submit_dir(submit_dir: SubmitDir) -> bool:
     """Change to the submitter's directory. Return False if it is unavailable here and the task does not require it.
 
     Raises NotStarted if the task requires it, or if it may appear once a file system is mounted.
     """
-    why = _try_to_enter(wanted)
-    if why and (wanted.is_required or _missing_mount(wanted.path)):
-        raise _not_mounted(f"it was submitted in {wanted.path}, which is not available: {why}", wanted.path)
-    return not why
+    reason = _try_to_enter(submit_dir)
+    if reason and (submit_dir.is_required or _missing_mount(submit_dir.path)):
+        raise _not_mounted_error(
+            f"it was submitted in {submit_dir.path}, which is not available: {reason}", submit_dir.path
+        )
+    return not reason
 
 
 def enter_cwd(path: str) -> str:
@@ -67,13 +69,13 @@ def enter_cwd(path: str) -> str:
     """
     try:
         entered = enter_directory(path)
-    except NotStarted as problem:
+    except NotStarted as failure:
         if _missing_mount(path):
-            raise _not_mounted(problem.error.message, path) from None
-        kind = MACHINE_ERROR if problem.error.type == MACHINE_ERROR else DIRECTORY_NOT_FOUND
-        raise NotStarted(kind, problem.error.message, problem.status) from None
-    if mounts.missing_mount(real := os.getcwd()) == real:
-        raise _not_mounted(f"the working directory {path!r} is only a mount point", path)
+            raise _not_mounted_error(failure.error.message, path) from None
+        kind = MACHINE_ERROR if failure.error.type == MACHINE_ERROR else DIRECTORY_NOT_FOUND
+        raise NotStarted(kind, failure.error.message, failure.status) from None
+    if mounts.missing_mount(real_path := os.getcwd()) == real_path:
+        raise _not_mounted_error(f"the working directory {path!r} is only a mount point", path)
     return entered
 
 
@@ -87,18 +89,20 @@ def enter_directory(path: str) -> str:
         raise NotStarted(error_type(error), message, CD_FAILED_STATUS) from None
 
 
-def _try_to_enter(wanted: SubmitDir) -> str:
+def _try_to_enter(submit_dir: SubmitDir) -> str:
     """Change to the submitter's directory and verify its identity. Return the failure reason, or "" on success."""
     try:
-        os.chdir(wanted.path)
-        found = os.stat(".")
+        os.chdir(submit_dir.path)
+        status = os.stat(".")
     except OSError as error:
         return str(error.strerror)
     except ValueError as error:
         return str(error)
     # Any user can create a directory with a chosen inode number, but not with another owner. One owner can have two
     # UIDs, because NFS can map users by name.
-    is_same = found.st_ino == wanted.inode and (wanted.uid is None or found.st_uid in (wanted.uid, os.geteuid()))
+    is_same = status.st_ino == submit_dir.inode and (
+        submit_dir.uid is None or status.st_uid in (submit_dir.uid, os.geteuid())
+    )
     return "" if is_same else "this machine has another directory of that name"
 
 
@@ -107,6 +111,8 @@ def _missing_mount(path: str) -> str:
     return mounts.missing_mount(os.path.realpath(path)) if "\0" not in path else ""
 
 
-def _not_mounted(message: str, path: str) -> NotStarted:
-    point = _missing_mount(path)
-    return NotStarted(NOT_MOUNTED, f"{point} is not mounted, so {message}" if point else message, CD_FAILED_STATUS)
+def _not_mounted_error(message: str, path: str) -> NotStarted:
+    mount_point = _missing_mount(path)
+    return NotStarted(
+        NOT_MOUNTED, f"{mount_point} is not mounted, so {message}" if mount_point else message, CD_FAILED_STATUS
+    )

@@ -16,8 +16,8 @@ from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import AttemptEnding, Interrupted
 from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
+from taskd.worker.supervisor.shim.lifecycle import AttemptLifecycle, Interrupted
 from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.retention import DirectoryRetention
 from taskd.worker.supervisor.shim.sessions import Sessions
@@ -38,7 +38,7 @@ class CommandLauncher:
         config: AttemptConfig,
         descriptors: AttemptDescriptors,
         processes: Descendants,
-        ending: AttemptEnding,
+        lifecycle: AttemptLifecycle,
         output: AttemptOutput,
         snapshots: AttemptSnapshots,
         sessions: Sessions,
@@ -50,7 +50,7 @@ class CommandLauncher:
         self._config = config
         self._descriptors = descriptors
         self._processes = processes
-        self._ending = ending
+        self._lifecycle = lifecycle
         self._output = output
         self._snapshots = snapshots
         self._sessions = sessions
@@ -61,49 +61,55 @@ class CommandLauncher:
 
     def start_command(self, stdin: int, activation_variables: dict[str, str]) -> None:
         """Start the first process with its directory, environment and streams. Raises NotStarted or Interrupted."""
-        line = self._config.command_line
-        command.require_software(line)
+        command_line = self._config.command_line
+        command.require_software(command_line)
         working_directory = self._enter_working_directory()
         environment = {
-            **apptainer.variables(self._config.directory.path, self._config.environment.variables.get("HOME", "")),
+            **apptainer.container_variables(
+                self._config.directory.path, self._config.environment.variables.get("HOME", "")
+            ),
             **self._config.worker_variables(),
             "PWD": working_directory,
-            **line.environment,
+            **command_line.environment,
             **activation_variables,
         }
-        if line.has_inputs:
+        if command_line.has_inputs:
             environment[INPUTS_VARIABLE] = self._config.directory.inputs
         if self._config.start.is_command:
             environment |= self._config.directory.variables()
 
         files = [stdin, *self._output.files_for_command()]
-        if line.has_port:
-            line = self._with_port(line)
+        if command_line.has_port:
+            command_line = self._with_port(command_line)
             environment["TASKD_PORT"] = str(self._sessions.port)
         if self._config.start.is_command:
-            directories.require_mounts(line.argv)
-        program = command.require_program(line, environment)
+            directories.require_mounts(command_line.argv)
+        program = command.require_program(command_line, environment)
 
-        is_private = not os.path.isabs(line.cwd) and (line.submit_dir is None or self.missed_submit_dir)
-        self._retention.on_command_starting(is_private=is_private)
-        self._supervisor.send(shim_msg.CommandStarting(self._retention.may_keep))
-        if line.has_terminal:
+        is_in_scratch = not os.path.isabs(command_line.cwd) and (
+            command_line.submit_dir is None or self.missed_submit_dir
+        )
+        self._retention.on_command_starting(is_in_scratch=is_in_scratch)
+        self._supervisor.send(shim_msg.CommandStarting(self._retention.can_retain))
+        if command_line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]  # `stdin` is 0 if the task has no input.
 
-        self._loop.raise_if_ending()
-        self._processes.add_first(self._spawner.spawn(line, environment, files, self._descriptors.cgroup, program))
+        self._loop.raise_if_stopping()
+        self._processes.add_first(
+            self._spawner.spawn(command_line, environment, files, self._descriptors.cgroup, program)
+        )
         self._snapshots.on_command_started()
         os.chdir("/")  # A file system cannot be unmounted while it holds our working directory.
         self._sessions.on_task_started(self._processes.first_pid)
         self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
 
-    def end_sessions(self) -> None:
+    def close_sessions(self) -> None:
         """Kill the processes started by clients, and give the clients LAST_OUTPUT_S to read the remaining output."""
         if self._sessions:
-            self._sessions.on_task_ended()
-            until = time.monotonic() + LAST_OUTPUT_S
-            self._loop.wait_while(lambda: self._sessions.are_open and not self._ending.must_end_now, until)
+            self._sessions.on_task_finished()
+            deadline = time.monotonic() + LAST_OUTPUT_S
+            self._loop.wait_while(lambda: self._sessions.are_open and not self._lifecycle.must_stop_now, deadline)
         self._sessions.start_command = None
 
     def _enter_working_directory(self) -> str:
@@ -111,22 +117,25 @@ class CommandLauncher:
 
         In order of precedence: the submitter's directory, an absolute `cwd`, the scratch directory.
         """
-        line = self._config.command_line
-        if line.submit_dir is not None:
+        command_line = self._config.command_line
+        if command_line.submit_dir is not None:
             # Another user might not be able to write in the submitter's directory.
-            if line.runs_as_submitter and directories.enter_submit_dir(line.submit_dir):
-                return line.submit_dir.path
+            if command_line.runs_as_submitter and directories.enter_submit_dir(command_line.submit_dir):
+                return command_line.submit_dir.path
             self.missed_submit_dir = True
-        if os.path.isabs(line.cwd):
-            return directories.enter_cwd(line.cwd)
+        if os.path.isabs(command_line.cwd):
+            return directories.enter_cwd(command_line.cwd)
         return directories.enter_directory(
-            os.path.join(self._config.directory.work, self._config.transfer.directory, line.cwd)
+            os.path.join(self._config.directory.work, self._config.transfer.directory, command_line.cwd)
         )
 
-    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+    def _with_port(self, command_line: msg.CommandLine) -> msg.CommandLine:
         """Choose a free port for the task, and return the command line with `{port}` filled in."""
         self._sessions.choose_port()
-        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
+        return replace(
+            command_line,
+            argv=tuple(argument.replace("{port}", str(self._sessions.port)) for argument in command_line.argv),
+        )
 
     def _wait_for_terminal(self) -> tuple[int, str]:
         """Wait for a client to attach, so that no output is lost. Raises Interrupted or NotStarted.
@@ -134,10 +143,10 @@ class CommandLauncher:
         Returns the command's end of the terminal and the client's TERM variable.
         """
         self._loop.wait_while(
-            lambda: self._sessions.task_terminal is None and not self._ending.last_signal,
+            lambda: self._sessions.task_terminal is None and not self._lifecycle.last_signal,
             time.monotonic() + ATTACH_S_MAX,
         )
-        if self._ending.last_signal:
+        if self._lifecycle.last_signal:
             raise Interrupted
         if self._sessions.task_terminal is None:
             message = f"no client attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
@@ -149,16 +158,16 @@ class CommandLauncher:
         directory: str,
         environment: dict[str, str],
         argv: Sequence[str],
-        more: dict[str, str],
+        extra_variables: dict[str, str],
         files: Sequence[int],
     ) -> int:
         """Start a `taskd exec` process the same way the command was started. Raises NotStarted."""
         directories.enter_directory(directory)
         try:
-            with self._snapshots.pauses_held_off():
+            with self._snapshots.pauses_suppressed():
                 return self._spawner.spawn(
                     replace(self._config.command_line, argv=tuple(argv)),
-                    environment | more,
+                    environment | extra_variables,
                     files,
                     self._descriptors.cgroup,
                 )

@@ -23,11 +23,11 @@ RECENT_KILL_S = 10.0  # A large process takes seconds to die.
 LIKELY_VICTIM_BYTES = 64 << 20  # The OOM killer picks a large process.
 
 
-class SteadySize:
+class SteadyMemoryAverage:
     """An exponentially decaying average of an attempt's memory usage."""
 
-    EMPTY_S = 10.0  # The average starts with this much time at size 0, so a new attempt has no steady memory.
-    FADING_S = 600.0  # the time constant
+    WARMUP_S = 10.0  # The average starts with this much time at size 0, so a new attempt has no steady memory.
+    DECAY_S = 600.0  # the time constant
 
     def __init__(self) -> None:
         self.size_bytes = 0.0
@@ -35,7 +35,7 @@ class SteadySize:
 
     def add(self, size_bytes: int, age_s: float) -> None:
         """Add a sample to the average, weighted by the time since the last one. `age_s` is the age of the attempt."""
-        weight = (age_s - self._age_s) / min(self.EMPTY_S + age_s, self.FADING_S)
+        weight = (age_s - self._age_s) / min(self.WARMUP_S + age_s, self.DECAY_S)
         self.size_bytes += min(1.0, weight) * (size_bytes - self.size_bytes)
         self._age_s = age_s
 
@@ -48,20 +48,20 @@ class MemoryMeter:
         self.has_lost_large_process = False  # No cgroup only: a large process vanished during an OOM kill.
         self.process_bytes: dict[int, int] = {}  # each process's total size at the last sample, by PID
         self.growth_bytes = 0  # how far the last sample exceeds the steady average
-        self._steady = SteadySize()
+        self._steady = SteadyMemoryAverage()
         self._group = group
         if group:
             with contextlib.suppress(OSError):
                 self.events = os.open(f"{group}/memory.events", os.O_RDONLY | os.O_CLOEXEC)
-        self._began_at = time.monotonic()
-        self.due_at = self._began_at + FIRST_INTERVAL_S
+        self._started_at = time.monotonic()
+        self.due_at = self._started_at + FIRST_INTERVAL_S
         self._kills_before = self._count_kills()
         self._killed_at = -math.inf
         # The shim's pages, plus whatever earlier attempts left in /dev/shm.
         self._base_bytes = self._group_bytes() if self.events is not None else 0
         self._sampled_bytes = 0
         self._period_peaks = [0, 0]
-        self._period_began_at = self._began_at
+        self._period_started_at = self._started_at
         self._mapped_bytes = 0  # the peak file-backed memory of any one process
         self._large_pids: set[int] = set()
 
@@ -90,8 +90,8 @@ class MemoryMeter:
         that sum would be a new peak.
         """
         cpu_s = time.thread_time()
-        if time.monotonic() >= self._period_began_at + PERIOD_S:
-            self._period_began_at = time.monotonic()
+        if time.monotonic() >= self._period_started_at + PERIOD_S:
+            self._period_started_at = time.monotonic()
             self._period_peaks = [self._period_peaks[-1], 0]
         sizes = {pid: process_tree.memory_of(pid) for pid in process_tree.descendants()}
         self._mapped_bytes = max([self._mapped_bytes, *(size.file_bytes for size in sizes.values())])
@@ -100,54 +100,56 @@ class MemoryMeter:
             self._base_bytes = min(self._base_bytes, group_bytes)
             used_bytes = group_bytes - self._base_bytes
         else:
-            used_bytes = sum(size.own_bytes for size in sizes.values())
+            used_bytes = sum(size.non_file_bytes for size in sizes.values())
             if len(sizes) > 1 and used_bytes > self._period_peaks[-1]:
                 used_bytes = process_tree.used_bytes(sizes)
                 if used_bytes > self._sampled_bytes:  # A process that exits mid-count shifts its share to others.
                     used_bytes = min(used_bytes, process_tree.used_bytes(sizes))
-            self._note_machine_kills({pid for pid, size in sizes.items() if size.own_bytes >= LIKELY_VICTIM_BYTES})
+            self._record_machine_kills(
+                {pid for pid, size in sizes.items() if size.non_file_bytes >= LIKELY_VICTIM_BYTES}
+            )
         self._sampled_bytes = max(self._sampled_bytes, used_bytes)
         self._period_peaks[-1] = max(self._period_peaks[-1], used_bytes)
         now = time.monotonic()
         # Use the recent peak, so that memory freed and reallocated in each epoch does not count as growth.
-        self._steady.add(self.recent_peak_bytes, now - self._began_at)
+        self._steady.add(self.recent_peak_bytes, now - self._started_at)
         self.growth_bytes = max(0, used_bytes - int(self._steady.size_bytes))
-        self.process_bytes = {pid: size.own_bytes + size.file_bytes for pid, size in sizes.items()}
-        interval_s = min(INTERVAL_S, max(FIRST_INTERVAL_S, (now - self._began_at) / 20))
+        self.process_bytes = {pid: size.non_file_bytes + size.file_bytes for pid, size in sizes.items()}
+        interval_s = min(INTERVAL_S, max(FIRST_INTERVAL_S, (now - self._started_at) / 20))
         self.due_at = now + max(interval_s, (time.thread_time() - cpu_s) / CPU_FRACTION_MAX)
 
-    def kills(self) -> int:
+    def oom_kill_count(self) -> int:
         """Return how many of the attempt's processes were OOM-killed. Always 0 without a cgroup."""
         return self._count_kills() - self._kills_before if self.events is not None else 0
 
-    def was_killed(self, resident_peak_bytes: int, *, has_failed: bool, has_ended_by_kill: bool) -> bool:
+    def was_oom_killed(self, resident_peak_bytes: int, *, has_failed: bool, has_died_of_sigkill: bool) -> bool:
         """Whether one of the attempt's processes was OOM-killed. Call this after the command exits.
 
         Without a cgroup, this is assumed if, just after an OOM kill on this machine, a large command died of SIGKILL or
         a command failed after losing a large process.
         """
         if self.events is not None:
-            return self.kills() > 0
-        if has_ended_by_kill or self._large_pids:
-            self._note_machine_kills(set())
+            return self.oom_kill_count() > 0
+        if has_died_of_sigkill or self._large_pids:
+            self._record_machine_kills(set())
         is_large = self.peak_bytes(resident_peak_bytes) >= LIKELY_VICTIM_BYTES
-        may_be_victim = has_ended_by_kill and is_large
+        may_be_victim = has_died_of_sigkill and is_large
         child_may_be_victim = has_failed and self.has_lost_large_process
         is_kill_recent = time.monotonic() - self._killed_at < RECENT_KILL_S
         return is_kill_recent and (may_be_victim or child_may_be_victim)
 
-    def has_reached_own_limit(self) -> bool:
+    def has_reached_cgroup_limit(self) -> bool:
         """Whether an OOM kill was caused by the cgroup's limit rather than by the machine running out of memory."""
         return self.events is not None and _parse_counters(os.pread(self.events, 4096, 0))[b"oom"] > 0
 
-    def _note_machine_kills(self, large_pids: set[int]) -> None:
+    def _record_machine_kills(self, large_pids: set[int]) -> None:
         """Without a cgroup: record new machine-wide OOM kills, and whether a large process vanished at that time.
 
         `large_pids` are the attempt's current large processes.
         """
-        kills = self._count_kills()
-        if kills > self._kills_before:
-            self._kills_before = kills
+        kill_count = self._count_kills()
+        if kill_count > self._kills_before:
+            self._kills_before = kill_count
             self._killed_at = time.monotonic()
         if self._large_pids - large_pids and time.monotonic() - self._killed_at < 2 * INTERVAL_S:
             self.has_lost_large_process = True
@@ -155,23 +157,23 @@ class MemoryMeter:
 
     def _count_kills(self) -> int:
         """Return the kernel's OOM kill counter for the cgroup or, without one, for the whole machine."""
-        text = _read("/proc/vmstat") if self.events is None else os.pread(self.events, 4096, 0)
+        text = _read_or_empty("/proc/vmstat") if self.events is None else os.pread(self.events, 4096, 0)
         return int(text.partition(b"oom_kill ")[2].partition(b"\n")[0] or 0)
 
     def _group_bytes(self) -> int:
         """Return the cgroup's anonymous, shared and swapped memory. A page in both RAM and swap counts once."""
-        stat = _parse_counters(_read(f"{self._group}/memory.stat"))
-        swapped_bytes = int(_read(f"{self._group}/memory.swap.current") or 0) - stat[b"swapcached"]
+        stat = _parse_counters(_read_or_empty(f"{self._group}/memory.stat"))
+        swapped_bytes = int(_read_or_empty(f"{self._group}/memory.swap.current") or 0) - stat[b"swapcached"]
         return stat[b"anon"] + stat[b"shmem"] + max(0, swapped_bytes)
 
 
 def _parse_counters(text: bytes) -> Counter[bytes]:
     """Parse lines of the form `name number`."""
-    words = text.split()
-    return Counter(dict(zip(words[::2], map(int, words[1::2]), strict=True)))
+    fields = text.split()
+    return Counter(dict(zip(fields[::2], map(int, fields[1::2]), strict=True)))
 
 
-def _read(path: str) -> bytes:
+def _read_or_empty(path: str) -> bytes:
     try:
         with open(path, "rb", buffering=0) as file:
             return file.readall()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from taskd.util.system.memory import bytes_for_tasks
 
-ALL_MEMORY = 1000  # equivalent to all of memory
+OOM_SCORE_ADJ_MAX = 1000  # equivalent to all of memory
 
 
 class OomScore:
@@ -30,21 +30,21 @@ class OomScore:
 
     def __init__(self, tasks_group: Path | None) -> None:
         self._tasks_group = tasks_group
-        self._file: int | None = None
-        self._usual_score = 0
+        self._score_fd: int | None = None
+        self._default_score = 0
         with contextlib.suppress(OSError):
-            self._file = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
-            self._usual_score = max(0, int(os.read(self._file, 16)))
-        self._set_own_score(self._usual_score)
+            self._score_fd = os.open("/proc/self/oom_score_adj", os.O_RDWR | os.O_CLOEXEC)
+            self._default_score = max(0, int(os.read(self._score_fd, 16)))
+        self._set_shim_score(self._default_score)
 
     @contextlib.contextmanager
     def for_children(self, *, has_reservation: bool) -> Iterator[None]:
         """Make processes started in this block inherit the task's score. Setting it later would miss early children."""
-        self._set_own_score(self._usual_score if has_reservation else ALL_MEMORY)
+        self._set_shim_score(self._default_score if has_reservation else OOM_SCORE_ADJ_MAX)
         try:
             yield
         finally:
-            self._set_own_score(self._usual_score)
+            self._set_shim_score(self._default_score)
 
     def update(self, process_bytes: Mapping[int, int], growth_bytes: int, *, has_reservation: bool) -> None:
         """Adjust each process's score so that the OOM killer ranks it by the task's recent growth, not its size.
@@ -52,36 +52,38 @@ class OomScore:
         `process_bytes` is keyed by PID. The growth is that of the whole task, because a newly forked helper looks as
         large as its parent. With a reservation, all processes get the default score.
         """
-        all_bytes = self._all_bytes()
+        total_bytes = self._total_memory_bytes()
         for pid, size_bytes in process_bytes.items():
-            steady_units = ALL_MEMORY * max(0, size_bytes - growth_bytes) // all_bytes
-            score = self._usual_score if has_reservation else max(self._usual_score, ALL_MEMORY - steady_units)
+            steady_units = OOM_SCORE_ADJ_MAX * max(0, size_bytes - growth_bytes) // total_bytes
+            score = (
+                self._default_score if has_reservation else max(self._default_score, OOM_SCORE_ADJ_MAX - steady_units)
+            )
             with contextlib.suppress(OSError):  # The process has exited or is not dumpable.
                 Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"%d" % score)
 
-    def _all_bytes(self) -> int:
+    def _total_memory_bytes(self) -> int:
         """Return the total memory, including swap, that oom_score_adj is scaled against.
 
         The kernel uses whichever limit was reached: the tasks' cgroup limit or the machine's memory. This predicts
         which of the two will be reached first.
         """
-        machine_kib = _counters(Path("/proc/meminfo"))
+        machine_kib = _read_counters(Path("/proc/meminfo"))
         ram_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if self._tasks_group is not None:
-            tasks = _counters(self._tasks_group / "memory.stat")
+            tasks = _read_counters(self._tasks_group / "memory.stat")
             used_bytes = tasks["anon"] + tasks["shmem"] + tasks["kernel"]
             free_kib = sum(machine_kib[name] for name in ("MemFree", "Active(file)", "Inactive(file)", "SReclaimable"))
             if used_bytes + (free_kib << 10) >= bytes_for_tasks(ram_bytes):
                 ram_bytes = bytes_for_tasks(ram_bytes)
         return ram_bytes + (machine_kib["SwapTotal"] << 10)
 
-    def _set_own_score(self, score: int) -> None:
-        if self._file is not None:
+    def _set_shim_score(self, score: int) -> None:
+        if self._score_fd is not None:
             with contextlib.suppress(OSError):
-                os.write(self._file, b"%d" % score)
+                os.write(self._score_fd, b"%d" % score)
 
 
-def _counters(path: Path) -> Counter[str]:
+def _read_counters(path: Path) -> Counter[str]:
     """Parse lines such as `anon 4096` or `MemFree: 4 kB`. The result is empty if the file cannot be read."""
     try:
         lines = map(str.split, path.read_bytes().decode().splitlines())

@@ -12,10 +12,10 @@ import os
 import time
 from collections.abc import Callable
 
-from taskd.util.system.linux import drop_before
+from taskd.util.system.linux import punch_hole_before
 
 CHUNK_BYTES = 64 << 10
-CHUNKS_AT_ONCE = 16
+CHUNKS_PER_BATCH = 16
 FLOOD_BYTES = 4096  # A chunk this large means that the program flushed a full buffer, so more is probably coming.
 # On a full disk, the command is blocked for this long, giving the disk guard time to stop the task that filled it.
 DISK_FULL_S_MAX = 10.0
@@ -71,13 +71,13 @@ class OutputCopier:
         self.write(data)
         return len(data)
 
-    def copy_some(self) -> None:
+    def copy_batch(self) -> None:
         """Copy up to CHUNKS_PER_BATCH chunks, which is cheaper than waiting for each. Raises OutputLost."""
-        for _ in range(CHUNKS_AT_ONCE):
+        for _ in range(CHUNKS_PER_BATCH):
             if self.copy() < FLOOD_BYTES:
                 return
 
-    def copy_rest(self) -> None:
+    def drain(self) -> None:
         """Copy at most one pipe buffer, so that a writer outside the task cannot stall us. Raises OutputLost."""
         bytes_left = fcntl.fcntl(self._read_end, fcntl.F_GETPIPE_SZ)
         while bytes_left > 0 and (copied := self.copy()):
@@ -93,8 +93,8 @@ class OutputCopier:
                 self._drop_old(self._bytes_max)
         except OSError as error:
             self._has_failed = True
-            problem = f"the worker cannot store more than {self._size} bytes of its output: {error.strerror}"
-            raise OutputLost(problem) from None
+            message = f"the worker cannot store more than {self._size} bytes of its output: {error.strerror}"
+            raise OutputLost(message) from None
 
     def tail(self) -> tuple[bytes, int]:
         """Return the last bytes written and their offset in the stream."""
@@ -111,17 +111,17 @@ class OutputCopier:
         if size < self._dropped:  # The worker truncated the file between calls.
             self._dropped = 0
         if size - self._dropped > bytes_max:
-            self._dropped = drop_before(self._file, size - bytes_max // 2)
+            self._dropped = punch_hole_before(self._file, size - bytes_max // 2)
 
     def _append(self, data: bytes) -> None:
         """Write all of `data`, and update the tail. On a full disk, retry for up to DISK_FULL_S_MAX. Raises OSError."""
-        give_up_at = time.monotonic() + DISK_FULL_S_MAX
+        deadline = time.monotonic() + DISK_FULL_S_MAX
         while data:
             try:
                 written = os.write(self._file, data)
             except OSError as error:
                 is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                if not is_full or time.monotonic() > give_up_at or not self._wait_for_space():
+                if not is_full or time.monotonic() > deadline or not self._wait_for_space():
                     raise
             else:
                 self._size += written

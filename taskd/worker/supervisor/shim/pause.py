@@ -22,7 +22,7 @@ STOPPING_S_MAX = 10.0  # A process blocked on disk I/O stops only afterward, whi
 POLL_S = 0.001
 # Open MPI's mpirun prints a line for each SIGCONT and forwards it to the ranks. It only relays their output and does
 # not see them stop, so it is left running.
-_LEFT_RUNNING = frozenset({"orterun", "prterun", "prte"})
+_NEVER_STOPPED = frozenset({"orterun", "prterun", "prte"})
 # These notice a child's SIGSTOP even after its SIGCONT. `script` then stops itself forever, and `gdb -batch` moves on
 # to its next command and kills the program.
 _BROKEN_BY_STOP = frozenset({"script", "gdb", "cuda-gdb"})
@@ -38,7 +38,7 @@ class Freezer(Protocol):
         """Resume the processes."""
 
 
-class GroupFreezer:
+class CgroupFreezer:
     """The cgroup v2 freezer, which processes cannot observe.
 
     Args:
@@ -77,20 +77,20 @@ class SignalFreezer:
         for program in map(process_tree.program_of, process_tree.descendants()):
             if program in _BROKEN_BY_STOP:
                 raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
-        still = [os.getpid()]
+        stopped = [os.getpid()]
         has_running = False
-        for parent in still:  # The loop also visits the items that it appends.
+        for parent in stopped:  # The loop also visits the items that it appends.
             for pid in process_tree.children(parent):
-                if process_tree.stands_still(pid) or process_tree.program_of(pid) in _LEFT_RUNNING:
-                    still.append(pid)
+                if process_tree.is_stopped(pid) or process_tree.program_of(pid) in _NEVER_STOPPED:
+                    stopped.append(pid)
                     continue
                 has_running = True
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
                     self._signalled[pid] = None
         # A process that exits during a scan has its children reparented to us, so a second scan is needed to find them.
-        is_complete = not has_running and set(still) <= set(self._previously_stopped)
-        self._previously_stopped = still
+        is_complete = not has_running and set(stopped) <= set(self._previously_stopped)
+        self._previously_stopped = stopped
         return is_complete
 
     def release(self) -> None:
@@ -102,7 +102,7 @@ class SignalFreezer:
                 os.kill(pid, signal.SIGCONT)
 
 
-class Pauses:
+class PauseController:
     """Pauses and resumes one attempt. One thread pauses it, and another may unpause it early."""
 
     def __init__(self, freezer: Freezer) -> None:
@@ -110,63 +110,63 @@ class Pauses:
         self.cpu_s = 0.0  # CPU time used by the pausing thread during pauses
         self._freezer = freezer
         self._lock = threading.RLock()
-        self._began_at = math.inf  # monotonic; infinite while the processes run
-        self._ended_because = ""
+        self._paused_at = math.inf  # monotonic; infinite while the processes run
+        self._interruption_reason = ""
         self._is_forbidden = False
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Pause all processes during the block. Raises TaskdError unless they stay paused throughout, or OSError."""
-        began_at = self._began_at = time.monotonic()
+        paused_at = self._paused_at = time.monotonic()
         cpu_before_s = time.thread_time()
         try:
             while not self._advance_freezer():
-                if time.monotonic() > began_at + STOPPING_S_MAX:
+                if time.monotonic() > paused_at + STOPPING_S_MAX:
                     raise TaskdError(f"its processes could not be paused within {STOPPING_S_MAX:g} s")
                 time.sleep(POLL_S)
             yield
             if not self._advance_freezer():
                 raise TaskdError("one of its processes kept running during the pause")
         finally:
-            self.end("")
+            self.unpause("")
             self.cpu_s += time.thread_time() - cpu_before_s
-            self._ended_because = ""
+            self._interruption_reason = ""
 
     def check(self) -> None:
         """Raise TaskdError if the current pause was cut short."""
-        self.end_if_overdue()
-        if self._ended_because:
-            raise TaskdError(self._ended_because)
+        self.unpause_if_overdue()
+        if self._interruption_reason:
+            raise TaskdError(self._interruption_reason)
 
-    def end_if_overdue(self) -> None:
-        if time.monotonic() > self._began_at + PAUSE_S_MAX:
-            self.end("its open or recently changed files cannot be read within a one-minute pause")
+    def unpause_if_overdue(self) -> None:
+        if time.monotonic() > self._paused_at + PAUSE_S_MAX:
+            self.unpause("its open or recently changed files cannot be read within a one-minute pause")
 
-    def end(self, reason: str) -> None:
+    def unpause(self, reason: str) -> None:
         """Resume the processes if they are paused. A non-empty `reason` makes the `paused` block fail."""
         with self._lock:
-            if self._began_at < math.inf:
-                self.total_s += time.monotonic() - self._began_at
-                self._began_at = math.inf
-                self._ended_because = reason
+            if self._paused_at < math.inf:
+                self.total_s += time.monotonic() - self._paused_at
+                self._paused_at = math.inf
+                self._interruption_reason = reason
                 with contextlib.suppress(OSError):  # The group is gone.
                     self._freezer.release()
 
     @contextlib.contextmanager
-    def held_off(self) -> Iterator[None]:
+    def suppressed(self) -> Iterator[None]:
         """Unpause, and prevent new pauses during the block, because starting a frozen process would block."""
         with self._lock:
-            self.end("`taskd exec` entered the task")
+            self.unpause("`taskd exec` entered the task")
             yield
 
     def forbid(self) -> None:
         """Unpause, and make all later pauses fail."""
         self._is_forbidden = True
-        self.end("the attempt is stopping")
+        self.unpause("the attempt is stopping")
 
     def _advance_freezer(self) -> bool:
         """Continue pausing the processes, and return whether all are paused. Raises TaskdError if unpaused early."""
         with self._lock:
-            if self._ended_because or self._is_forbidden:
-                raise TaskdError(self._ended_because or "the attempt is stopping")
+            if self._interruption_reason or self._is_forbidden:
+                raise TaskdError(self._interruption_reason or "the attempt is stopping")
             return self._freezer.advance()

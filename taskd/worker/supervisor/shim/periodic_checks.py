@@ -14,7 +14,7 @@ from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
 
 CHECK_S = 1.0  # Interval between checks of progress and memory.
-ALIVE_S = 3.0  # Interval between ShimAlive messages.
+HEARTBEAT_S = 3.0  # Interval between ShimAlive messages.
 
 
 class PeriodicChecks:
@@ -36,18 +36,18 @@ class PeriodicChecks:
         self._memory = memory
         self._snapshots = snapshots
         self.due_at = time.monotonic() + CHECK_S
-        self._next_heartbeat_at = time.monotonic() + ALIVE_S
+        self._next_heartbeat_at = time.monotonic() + HEARTBEAT_S
         self._needs_autogroup = config.environment.settings.nice != 0
 
     def run(self, now: float) -> None:
-        self._report_alive(now)
+        self._send_heartbeat_if_due(now)
         self._snapshots.monitor()
         self._report_progress_and_apply_limits()
         self.due_at = time.monotonic() + CHECK_S
 
-    def _report_alive(self, now: float) -> None:
+    def _send_heartbeat_if_due(self, now: float) -> None:
         if now >= self._next_heartbeat_at and self._supervisor.is_writable:
-            self._next_heartbeat_at = now + ALIVE_S
+            self._next_heartbeat_at = now + HEARTBEAT_S
             self._supervisor.send(shim_msg.ShimAlive())
 
     def _report_progress_and_apply_limits(self) -> None:
@@ -62,9 +62,9 @@ class PeriodicChecks:
             self._set_autogroup()
 
     def _report_progress(self) -> None:
-        if found := self._config.directory.read_progress():
-            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
-        if self._output.read_metrics(has_ended=False):
+        if progress := self._config.directory.read_progress():
+            self._supervisor.send(shim_msg.ProgressRead(progress.fraction, progress.text))
+        if self._output.read_metrics(is_final=False):
             self._supervisor.send(shim_msg.MetricsRead(self._output.metrics))
 
     def _set_autogroup(self) -> None:

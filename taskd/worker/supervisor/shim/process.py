@@ -17,7 +17,7 @@ from taskd.util.ipc.frames import FrameStream
 from taskd.util.system import linux
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
-from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.cgroups import CgroupTree
 from taskd.worker.supervisor.shim.command import INHERITED_DESCRIPTORS
 from taskd.worker.supervisor.shim.oom_score import OomScore
 from taskd.worker.supervisor.shim.output import OutputCopier
@@ -29,7 +29,7 @@ SHIM_NAME = "taskd-shim"
 OPEN_FILES = 1024
 # Signals that programs send to their parent, or that users send to all their processes. SIGKILL and SIGSTOP cannot be
 # caught.
-_HARMLESS_SIGNALS = (
+_IGNORED_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP),
     *(signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2),
     *range(signal.SIGRTMIN, signal.SIGRTMAX + 1),
@@ -44,7 +44,7 @@ class OomControls(NamedTuple):
 
 
 def become_shim(
-    connection: socket.socket, user: TaskIdentity, settings: msg.Configure, cgroups: Cgroups | None
+    connection: socket.socket, user: TaskIdentity, settings: msg.Configure, cgroups: CgroupTree | None
 ) -> tuple[SupervisorConnection, OomControls]:
     """Drop the supervisor's privileges, and set the attributes that all task processes inherit. Raises OSError."""
     connection = _reserve_descriptors(connection)
@@ -63,8 +63,9 @@ def become_shim(
     linux.prctl(linux.PR_SET_DUMPABLE, 0)
     linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
     linux.prctl(linux.PR_SET_NAME, SHIM_NAME.encode())
-    for number in _HARMLESS_SIGNALS:  # For example from `pkill -f python`. Not SIG_IGN, which commands would inherit.
-        signal.signal(number, lambda *_: None)
+    # For example from `pkill -f python`. Not SIG_IGN, which commands would inherit.
+    for signal_number in _IGNORED_SIGNALS:
+        signal.signal(signal_number, lambda *_: None)
     return SupervisorConnection(connection), oom
 
 
@@ -74,8 +75,8 @@ def _reserve_descriptors(connection: socket.socket) -> socket.socket:
     connection.close()
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
-    for number in INHERITED_DESCRIPTORS:
-        os.dup2(0, number, inheritable=False)
+    for descriptor in INHERITED_DESCRIPTORS:
+        os.dup2(0, descriptor, inheritable=False)
     return socket.socket(fileno=moved)
 
 
@@ -86,8 +87,8 @@ class SupervisorConnection:
         self.is_closed = False  # The supervisor is gone, or no longer needs this shim.
         self.received: deque[shim_msg.ToShim] = deque()
         self._stream = FrameStream(connection)
-        self._wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
+        self._wakeup, wakeup_write_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        signal.set_wakeup_fd(wakeup_write_end, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
     def next_assignment(self) -> tuple[shim_msg.Assign, list[int]] | None:
@@ -136,6 +137,6 @@ class SupervisorConnection:
         self._stream.send(msg.encode(message))
         with contextlib.suppress(OSError):
             self._stream.flush()
-            while self._stream.is_behind:
+            while self._stream.has_unsent_data:
                 select.select([], [self._stream], [])
                 self._stream.flush()

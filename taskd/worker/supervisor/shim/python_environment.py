@@ -22,7 +22,7 @@ from taskd.files import environment_archive
 from taskd.worker.supervisor.shim import cached_directory, installed_files
 from taskd.worker.supervisor.shim.command import NotStarted
 from taskd.worker.supervisor.shim.conda_environment import CondaPrefix
-from taskd.worker.supervisor.shim.installer import Installer, SetupHost, not_built
+from taskd.worker.supervisor.shim.installer import Installer, SetupHost, environment_error
 from taskd.worker.supervisor.shim.task_files import read_if_possible
 from taskd.worker.supervisor.shim_messages import SetupStep
 from taskd.worker.supervisor.workdirs import remove_contents
@@ -58,9 +58,9 @@ class PythonEnvironment:
         self._project = project
         self._pythons = pythons
         self._package_list = package_list
-        self._place, self._lock = self._lock_free_place()
-        self._venv = f"{self._place}/venv"
-        self._conda = CondaPrefix(installer, self._place, package_list) if project.glibc else None
+        self._directory, self._lock = self._lock_unused_directory()
+        self._venv = f"{self._directory}/venv"
+        self._conda = CondaPrefix(installer, self._directory, package_list) if project.glibc else None
 
     def provide(self, search_path: str) -> dict[str, str]:
         """Install the listed and local packages, and return the variables that activate the environment.
@@ -71,21 +71,21 @@ class PythonEnvironment:
         checking = SetupStep("installing", "checks its environment")
         installing = SetupStep("installing", f"installs {packages}") if self._project.packages else checking
         self._host.report_step(checking)
-        record = Path(self._place, "record")  # Exists only while no tool is modifying the environment.
-        description = read_if_possible(str(record), _RECORD_BYTES_MAX)
-        is_intact = self._matches(description)
+        record = Path(self._directory, "record")  # Exists only while no tool is modifying the environment.
+        fingerprint = read_if_possible(str(record), _RECORD_BYTES_MAX)
+        is_intact = self._matches_fingerprint(fingerprint)
         if is_intact and self._conda is not None:
             self._installer.activation = self._conda.activate(checking)
         if not is_intact or self._project.local_packages:
             record.unlink(missing_ok=True)
             with self._installer.session(self._lock):
-                if description and not is_intact and self._conda is not None:
-                    self._installer.forget_conda_packages(installing)
+                if fingerprint and not is_intact and self._conda is not None:
+                    self._installer.purge_conda_packages(installing)
                 if not is_intact:
-                    description = self._make(installing)
+                    fingerprint = self._create(installing)
                 if self._project.local_packages:
                     self._add_local_packages(self._install_target)
-            record.write_bytes(description)
+            record.write_bytes(fingerprint)
         variables = {"PATH": search_path, **self._installer.activation}
         if self._has_venv:
             variables |= {"VIRTUAL_ENV": self._venv, "PATH": f"{self._venv}/bin:{variables['PATH']}"}
@@ -102,39 +102,45 @@ class PythonEnvironment:
         """Whether the project uses a virtual environment: it needs Python, and conda provides none."""
         return bool(self._project.pythons) and self._install_target == self._venv
 
-    def _describe(self) -> bytes:
+    def _fingerprint(self) -> bytes:
         """Return a fingerprint of the installed files, which a later attempt uses to detect changes.
 
         Local packages are excluded, because each attempt replaces them.
         """
-        has_own = bool(self._project.local_packages)
-        parts: list[object] = [installed_files.describe(self._venv, without_local=has_own)] if self._has_venv else []
+        has_local_packages = bool(self._project.local_packages)
+        parts: list[object] = (
+            [installed_files.fingerprint_environment(self._venv, exclude_local=has_local_packages)]
+            if self._has_venv
+            else []
+        )
         if self._conda is not None:
-            parts.append(self._conda.checksum(installed_files.local_files(self._conda.path) if has_own else ()))
+            parts.append(
+                self._conda.checksum(installed_files.local_files(self._conda.path) if has_local_packages else ())
+            )
         return msgspec.json.encode(parts)
 
-    def _matches(self, description: bytes) -> bool:
+    def _matches_fingerprint(self, fingerprint: bytes) -> bool:
         """Whether the installed files still match `fingerprint`."""
         with contextlib.suppress(OSError):
-            return bool(description) and description == self._describe()
+            return bool(fingerprint) and fingerprint == self._fingerprint()
         return False
 
-    def _lock_free_place(self) -> tuple[str, int]:
+    def _lock_unused_directory(self) -> tuple[str, int]:
         """Lock the first environment directory that no other attempt holds, and return its path and lock."""
         for number in itertools.count():
-            place = f"{self._installer.environments}/{number}"
-            os.makedirs(place, 0o700, exist_ok=True)
-            if (lock := cached_directory.try_lock(place)) is not None:
+            directory = f"{self._installer.environments}/{number}"
+            os.makedirs(directory, 0o700, exist_ok=True)
+            if (lock := cached_directory.try_lock(directory)) is not None:
                 self._host.close_at_end(lock)
-                return place, lock
+                return directory, lock
         raise AssertionError
 
-    def _make(self, step: SetupStep) -> bytes:
+    def _create(self, step: SetupStep) -> bytes:
         """Create an environment with the listed packages, and return its fingerprint."""
-        remove_contents(self._place)
+        remove_contents(self._directory)
         try:
             if self._conda is not None:
-                self._conda.make(step)
+                self._conda.create(step)
                 installed_files.record_conda_packages(self._conda.path)
                 self._installer.activation = self._conda.activate(step)
             if self._has_venv:
@@ -142,24 +148,25 @@ class PythonEnvironment:
             target = self._install_target
             if self._has_venv or self._lists_packages():
                 self._installer.install(step, self._sync_arguments(target))
-            description = self._describe()  # Fingerprint before verifying: a task can modify shared files at any time.
+            # Fingerprint before verifying: a task can modify shared files at any time.
+            fingerprint = self._fingerprint()
             if damaged := installed_files.damaged_packages(target):  # uv does not detect corruption in its cache.
-                self._installer.forget(step, damaged)
+                self._installer.purge_packages(step, damaged)
                 self._installer.install(step, [*self._sync_arguments(target), *_reinstall_options(damaged)])
-                description = self._describe()
+                fingerprint = self._fingerprint()
             self._require_same_packages(target)
         except Exception:
-            remove_contents(self._place)  # Otherwise a disk that these files filled would stay full.
+            remove_contents(self._directory)  # Otherwise a disk that these files filled would stay full.
             raise
-        self._installer.record_sizes(step, self._place)
-        return description
+        self._installer.record_sizes(step, self._directory)
+        return fingerprint
 
     def _require_same_packages(self, target: str) -> None:
         """Raise NotStarted if the index supplied an unrelated package with the same name as one of the user's."""
         path = Path(self._package_list, environment_archive.MODULES)
         modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
         if names := installed_files.unrelated_packages(target, modules):
-            raise not_built(
+            raise environment_error(
                 f"the index and your environment have different programs under the name {', '.join(names)}: "
                 "specify the correct index in the project, or install the package from its wheel file"
             )
@@ -174,18 +181,18 @@ class PythonEnvironment:
 
         Otherwise use the first of the project's other Python versions that the worker has.
         """
-        chosen = self._project.pythons[0]
-        present = next((version for version in self._project.pythons if version in self._pythons), None)
+        preferred = self._project.pythons[0]
+        available = next((version for version in self._project.pythons if version in self._pythons), None)
         arguments = ["venv", "--no-project", "--clear", self._venv, "--python"]
-        if present is None or (present != chosen and self._project.may_download_python):
+        if available is None or (available != preferred and self._project.may_download_python):
             try:
-                self._installer.make_venv(step, [*arguments, chosen])
+                self._installer.make_venv(step, [*arguments, preferred])
                 return
             except NotStarted:
-                if present is None:
+                if available is None:
                     raise
-                self._host.warn(f"this worker cannot download Python {chosen}, so it uses Python {present}")
-        self._installer.make_venv(step, [*arguments, self._pythons[present]])
+                self._host.warn(f"this worker cannot download Python {preferred}, so it uses Python {available}")
+        self._installer.make_venv(step, [*arguments, self._pythons[available]])
 
     def _add_local_packages(self, venv: str) -> None:
         """Build and install the project's local packages. Those that need the same variables share one uv run."""
@@ -195,14 +202,16 @@ class PythonEnvironment:
             remove_contents(str(bytecode))
         installed: list[LocalPackage] = []
         cpu_s = 0.0
-        earlier = installed_files.local_packages(venv)
-        for variables, members in itertools.groupby(self._in_order_of_building(), self._build_variables):
+        previous_packages = installed_files.local_packages(venv)
+        for variables, members in itertools.groupby(self._packages_in_build_order(), self._build_variables):
             group = list(members)
             installed += group
             # uv would reuse an earlier build from the same path, unless its `cache-keys` have changed.
-            again = _reinstall_options([*(package.name for package in group if package.name), *earlier])
-            earlier = []
-            arguments = [*self._sync_arguments(venv, self._requirements_for(installed)), *again]
+            reinstall_options = _reinstall_options(
+                [*(package.name for package in group if package.name), *previous_packages]
+            )
+            previous_packages = []
+            arguments = [*self._sync_arguments(venv, self._write_requirements(installed)), *reinstall_options]
             cpu_s += self._installer.build(step, arguments, variables)
         if cpu_s > SLOW_BUILD_CPU_S:
             paths = shlex.join(package.path or "." for package in installed)
@@ -211,41 +220,41 @@ class PythonEnvironment:
                 "make a wheel with `uv build --wheel`, and depend on that file"
             )
 
-    def _in_order_of_building(self) -> list[LocalPackage]:
+    def _packages_in_build_order(self) -> list[LocalPackage]:
         """Sort the local packages so that non-isolated builds, which may import the others, come last."""
-        return sorted(self._project.local_packages, key=lambda it: (it.path in self._not_isolated, it.version))
+        return sorted(self._project.local_packages, key=lambda it: (it.path in self._non_isolated_paths, it.version))
 
     def _build_variables(self, package: LocalPackage) -> dict[str, str]:
         """Return a local package's build variables: its version and, without isolation, the installed packages."""
         variables = dict.fromkeys(VERSION_VARIABLES, package.version) if package.version else {}
-        if package.path in self._not_isolated:
+        if package.path in self._non_isolated_paths:
             # With --no-build-isolation, uv would not add the package `wheel`, which an older setuptools needs.
             variables["PYTHONPATH"] = ":".join(map(str, Path(self._install_target).glob("lib/*/site-packages")))
         return variables
 
     @functools.cached_property
-    def _not_isolated(self) -> list[str]:
+    def _non_isolated_paths(self) -> list[str]:
         """The paths of the local packages whose builds may import the installed packages."""
         path = Path(self._package_list, environment_archive.NOT_ISOLATED)
         return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
 
-    def _requirements_for(self, packages: Sequence[LocalPackage]) -> str:
+    def _write_requirements(self, packages: Sequence[LocalPackage]) -> str:
         """Write a requirements file for these packages and return its path."""
         path = Path(self._installer.scratch, "local-packages.txt")
         with path.open("w", encoding="utf-8") as file:
             for package in packages:
                 url = Path(self._installer.root, package.path).as_uri()
-                named = f"{package.name} @ {url}" if package.name else url  # Build settings are keyed by name.
-                print(f"-e {named}" if package.is_editable else named, file=file)
+                requirement = f"{package.name} @ {url}" if package.name else url  # Build settings are keyed by name.
+                print(f"-e {requirement}" if package.is_editable else requirement, file=file)
         return str(path)
 
-    def _sync_arguments(self, venv: str, *more_files: str) -> list[str]:
+    def _sync_arguments(self, venv: str, *extra_files: str) -> list[str]:
         """Return the uv arguments that install the listed packages, plus those in `extra_files`, into `venv`.
 
         Dependencies are not resolved again, so a lock file's overrides stay in effect.
         """
         names = (environment_archive.PACKAGES, environment_archive.INDEX_PINS)
-        files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *more_files]
+        files = [*filter(os.path.exists, (f"{self._package_list}/{name}" for name in names)), *extra_files]
         if self._has_venv:
             arguments = ["pip", "sync", "--python", venv, "--allow-empty-requirements", *files]
         else:  # `sync` would remove conda's packages.

@@ -23,61 +23,65 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import Outcome, Report, encodable, error_info
+from taskd.core.tasks.spec import Outcome, Report, error_info, escape_surrogates
 from taskd.errors import TaskdError
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink, WriteArchive
+from taskd.files.archive import GZIP_WBITS, INLINE_BYTES_MAX, ArchiveWriter, Member, Sink, WriteArchive
 from taskd.files.directory_query import LISTED_MAX, NEWEST_MAX, WARNINGS_MAX, FileQuery, FoundFiles
-from taskd.files.left_files import BYTES_MAX, WORK, KnownFiles, survey
+from taskd.files.leftover_files import BYTES_MAX, WORK, KnownFiles, survey
 from taskd.files.manifest import ResultManifest
 from taskd.files.patterns import expand_braces, matches, split_parents
 from taskd.files.results import ResultSearch, SentTree, result_name
 from taskd.files.tar import BLOCK_BYTES, Header
-from taskd.util.formats.limits import MOMENT_MAX
-from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, request_head
+from taskd.util.formats.limits import TIMESTAMP_MAX
+from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, FrameKind, StreamEnd, build_stream_request
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.shim.process import SupervisorConnection
 
-ALIVE_S = 3.0
+HEARTBEAT_S = 3.0
 _decode_request = msgspec.msgpack.Decoder(msg.ReadRequest).decode
 
 
 def read_directory(
     supervisor: SupervisorConnection, assignment: shim_msg.Assign, files: list[int]
-) -> shim_msg.AssignmentEnded:
+) -> shim_msg.AssignmentFinished:
     """Serve one request to list or fetch files by writing FoundFiles to the descriptor `files[0]`.
 
     An archive that is too large for the response is then sent over a stream.
     """
     request = _decode_request(assignment.start.command)
-    top = assignment.private_top
+    sandbox_root = assignment.sandbox_root
     supervisor.send(shim_msg.CommandStarting())
     try:
-        with open(files[0], "wb") as answer:
-            os.listdir(top)  # If tasks now run as another user, fail rather than report no files.
+        with open(files[0], "wb") as response_file:
+            os.listdir(sandbox_root)  # If tasks now run as another user, fail rather than report no files.
             if request.query.patterns:
-                found, pack = _select(top, request.query)
+                found, pack = _select_files(sandbox_root, request.query)
             else:
-                found = _list_left_files(top, request.query)
-            answer.write(msg.encode(found))
+                found = _list_leftover_files(sandbox_root, request.query)
+            response_file.write(msg.encode(found))
         if found.is_streamed:
-            _send(pack, request, supervisor)
+            _stream_archive(pack, request, supervisor)
     except (OSError, TaskdError) as error:
-        problem = error_info(type(error).__name__, str(error))
-        return shim_msg.AssignmentEnded(Outcome.EXCEPTION, time.time(), Report(error=problem))
-    return shim_msg.AssignmentEnded(Outcome.OK, time.time(), Report())
+        failure = error_info(type(error).__name__, str(error))
+        return shim_msg.AssignmentFinished(Outcome.EXCEPTION, time.time(), Report(error=failure))
+    return shim_msg.AssignmentFinished(Outcome.OK, time.time(), Report())
 
 
-def _list_left_files(top: str, query: FileQuery) -> FoundFiles:
+def _list_leftover_files(sandbox_root: str, query: FileQuery) -> FoundFiles:
     """Count the leftover files, and list the largest and the newest."""
-    found = survey(top, KnownFiles.load(top), query.data_links)
-    names = heapq.nsmallest(LISTED_MAX, found.left, key=lambda name: (-found.left[name], name))
-    largest = [(_as_pattern(name, query), min(found.left[name], BYTES_MAX)) for name in names]
+    directory_survey = survey(sandbox_root, KnownFiles.load(sandbox_root), query.data_links)
+    names = heapq.nsmallest(
+        LISTED_MAX, directory_survey.leftover, key=lambda name: (-directory_survey.leftover[name], name)
+    )
+    largest = [(_as_pattern(name, query), min(directory_survey.leftover[name], BYTES_MAX)) for name in names]
     newest = []
-    for name in heapq.nlargest(NEWEST_MAX, found.modified_utc, key=lambda name: found.modified_utc[name]):
-        modified_utc = min(max(0.0, found.modified_utc[name]), MOMENT_MAX)
-        newest.append((_as_pattern(name, query), min(found.left[name], BYTES_MAX), modified_utc))
-    return FoundFiles(len(found.left), found.left_bytes, largest, newest)
+    for name in heapq.nlargest(
+        NEWEST_MAX, directory_survey.modified_utc, key=lambda name: directory_survey.modified_utc[name]
+    ):
+        modified_utc = min(max(0.0, directory_survey.modified_utc[name]), TIMESTAMP_MAX)
+        newest.append((_as_pattern(name, query), min(directory_survey.leftover[name], BYTES_MAX), modified_utc))
+    return FoundFiles(len(directory_survey.leftover), directory_survey.leftover_bytes, largest, newest)
 
 
 def _as_pattern(name: str, query: FileQuery) -> str:
@@ -88,15 +92,15 @@ def _as_pattern(name: str, query: FileQuery) -> str:
     return posixpath.relpath(f"/{WORK}/{name}", f"/{WORK}/{query.start}").encode(errors="replace").decode()
 
 
-def _select(top: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
+def _select_files(sandbox_root: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
     """Find the readable files that match the query. Return the response and a function that writes their archive.
 
     A small archive is included in the response. The caller must stream a larger one.
     """
-    known = KnownFiles.load(top)
-    warnings = _about_files_above(top, known, query) if "." in query.patterns else []
+    known = KnownFiles.load(sandbox_root)
+    warnings = _warnings_for_files_above(sandbox_root, known, query) if "." in query.patterns else []
     start = posixpath.normpath(f"{WORK}/{query.start}")
-    search = ResultSearch(top, start, query.patterns, _sent_tree(known, start, query), warnings.append)
+    search = ResultSearch(sandbox_root, start, query.patterns, _sent_tree(known, start, query), warnings.append)
     search.run()
     members = _readable_members(search, warnings)
     manifest = search.manifest({})
@@ -106,12 +110,12 @@ def _select(top: str, query: FileQuery) -> tuple[FoundFiles, WriteArchive]:
 
     size_bytes = sum(member.size for member in members)
     is_small = size_bytes + BLOCK_BYTES * len(members) < INLINE_BYTES_MAX
-    inline_archive = _inline(pack) if has_archive and is_small else None
+    inline_archive = _pack_inline(pack) if has_archive and is_small else None
     found = FoundFiles(
         count=sum(member.is_file for member in members),
         size_bytes=min(size_bytes, BYTES_MAX),
         unmatched=search.unmatched,
-        warnings=[encodable(text.replace(f"'{WORK}/", "'", 1)) for text in warnings[:WARNINGS_MAX]],
+        warnings=[escape_surrogates(text.replace(f"'{WORK}/", "'", 1)) for text in warnings[:WARNINGS_MAX]],
         data=inline_archive,
         is_streamed=has_archive and inline_archive is None,
     )
@@ -129,9 +133,9 @@ def _readable_members(search: ResultSearch, warnings: list[str]) -> list[Member]
     return members
 
 
-def _about_files_above(top: str, known: KnownFiles, query: FileQuery) -> list[str]:
+def _warnings_for_files_above(sandbox_root: str, known: KnownFiles, query: FileQuery) -> list[str]:
     """Return a warning if the pattern `.` misses leftover files above the command's starting directory."""
-    names = (_as_pattern(name, query) for name in survey(top, known, query.data_links).left)
+    names = (_as_pattern(name, query) for name in survey(sandbox_root, known, query.data_links).leftover)
     above = (name for name in names if name.startswith("../"))
     missed = (split_parents(name) for name in above if not matches(name, query.patterns))
     patterns = sorted({"../" * parents + rest.partition("/")[0] for parents, rest in missed})
@@ -151,11 +155,11 @@ def _sent_tree(known: KnownFiles, start: str, query: FileQuery) -> SentTree:
     return SentTree(states, links, [f"{WORK}/{name}" for name in query.data_links])
 
 
-def _inline(pack: WriteArchive) -> bytes | None:
+def _pack_inline(pack: WriteArchive) -> bytes | None:
     """Return the compressed archive, or None if its headers or a growing file made it too large to inline."""
     archive = io.BytesIO()
     pack(archive)
-    return zlib.compress(archive.getvalue(), wbits=GZIP) if archive.tell() <= INLINE_BYTES_MAX else None
+    return zlib.compress(archive.getvalue(), wbits=GZIP_WBITS) if archive.tell() <= INLINE_BYTES_MAX else None
 
 
 def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> None:
@@ -163,16 +167,16 @@ def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> No
     writer = ArchiveWriter(file)
     for member in members:
         with contextlib.suppress(FileNotFoundError):  # The client compares the count.
-            writer.add(member, as_it_is_now=True)
+            writer.add(member, should_restat=True)
         if writer.has_padded:
             raise TaskdError(f"{result_name(member.name)!r} became shorter while it was being read")
-    writer.end()
+    writer.finish()
     file.write(manifest.encode())
 
 
-def _send(pack: WriteArchive, request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
+def _stream_archive(pack: WriteArchive, request: msg.ReadRequest, supervisor: SupervisorConnection) -> None:
     """Stream an archive to the client, and wait until the client has closed the stream."""
-    head = request_head(request.query.stream, "task", request.key)
+    head = build_stream_request(request.query.stream, "task", request.key)
     with contextlib.closing(StreamEnd(request.socket, head)) as stream:
         sink = _StreamSink(stream, supervisor)
         pack(sink)
@@ -186,14 +190,14 @@ class _StreamSink:
     def __init__(self, stream: StreamEnd, supervisor: SupervisorConnection) -> None:
         self._stream = stream
         self._supervisor = supervisor
-        self._alive_at = 0.0
+        self._next_heartbeat_at = 0.0
 
     def write(self, data: bytes, /) -> None:
         for start in range(0, len(data), BUFFER_BYTES_MAX):
             self._stream.send(FrameKind.DATA, data[start : start + BUFFER_BYTES_MAX])
             self.wait_until(lambda: not (self._stream.is_full or self._stream.has_write_failed))
-        if time.monotonic() >= self._alive_at:
-            self._alive_at = time.monotonic() + ALIVE_S
+        if time.monotonic() >= self._next_heartbeat_at:
+            self._next_heartbeat_at = time.monotonic() + HEARTBEAT_S
             self._supervisor.send(shim_msg.ShimAlive())
 
     def wait_until(self, condition: Callable[[], bool]) -> None:

@@ -12,13 +12,13 @@ from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import error_type
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
-from taskd.worker.supervisor.shim.copier import briefly_for_room
 from taskd.worker.supervisor.shim.descendants import Descendants
-from taskd.worker.supervisor.shim.ending import Interrupted
 from taskd.worker.supervisor.shim.event_loop import RETRY_S, ShimEventLoop
+from taskd.worker.supervisor.shim.lifecycle import Interrupted
 from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.retention import DirectoryRetention
 from taskd.worker.supervisor.shim.snapshots import AttemptSnapshots
+from taskd.worker.supervisor.shim.snapshotter import with_full_store_timeout
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 
@@ -52,33 +52,35 @@ class ResultDelivery:
         self._staging = staging
         self._retention = retention
         self.returned_files: ReturnedFiles | None = None
-        self._wait_briefly = briefly_for_room(self._wait_for_files)
+        self._wait_with_timeout = with_full_store_timeout(self._wait_before_retry)
         self._reported_reasons: set[str] = set()  # why the upload was delayed
 
-    def send_final_snapshot(self, ended: shim_msg.AssignmentEnded) -> None:
-        self._supervisor.send(shim_msg.DeliveryBegan(ended))
-        self._snapshots.upload_final(ended.outcome, self._report_delivery, self._wait_briefly)
+    def send_final_snapshot(self, result: shim_msg.AssignmentFinished) -> None:
+        self._supervisor.send(shim_msg.DeliveryStarted(result))
+        self._snapshots.upload_final(result.outcome, self._report_delivery, self._wait_with_timeout)
 
-    def send_results(self, ended: shim_msg.AssignmentEnded) -> None:
+    def send_results(self, result: shim_msg.AssignmentFinished) -> None:
         """Upload the task's result files. If that fails, an otherwise successful attempt fails.
 
         A cancel or timeout does not interrupt this step. The supervisor aborts it if it stalls: see delivery.py.
         """
-        self._supervisor.send(shim_msg.DeliveryBegan(ended))
-        is_success = ended.outcome is Outcome.OK
-        copy_id = self._snapshots.result_id(is_success=is_success)
+        self._supervisor.send(shim_msg.DeliveryStarted(result))
+        is_success = result.outcome is Outcome.OK
+        snapshot_id = self._snapshots.result_id(is_success=is_success)
         # A failed command's files may be what is filling the store's disk, in which case waiting never helps.
-        wait: Wait = self._wait_for_files if is_success else self._wait_briefly
+        wait: Wait = self._wait_before_retry if is_success else self._wait_with_timeout
         try:
-            found = self._staging.find_results(self._warnings.add, status=self._processes.status)
+            members = self._staging.find_results(self._warnings.add, status=self._processes.status)
             manifest = self._staging.manifest
-            if found or (manifest and is_success):
-                upload = ResultUpload(self._config.transfer, found, self._report_delivery, wait, copy_id, manifest)
+            if members or (manifest and is_success):
+                upload = ResultUpload(
+                    self._config.transfer, members, self._report_delivery, wait, snapshot_id, manifest
+                )
                 self.returned_files = upload.run(self._warnings.add)
-                self._retention.on_results_returned(sum(member.size for member in found))
+                self._retention.on_results_returned(sum(member.size for member in members))
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {describe(error)}"
-            if self._retention.may_keep:
+            if self._retention.can_retain:
                 message += f". They stay on the worker. To download them: {self._fetch_command()}"
             if is_success:
                 self._terminator.fail(error_info(error_type(error), message))
@@ -93,7 +95,7 @@ class ResultDelivery:
         if self._supervisor.is_writable:  # Never block the upload on a supervisor that is not reading.
             self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
 
-    def _wait_for_files(self, error: TaskdError) -> None:
+    def _wait_before_retry(self, error: TaskdError) -> None:
         """Pause because the results cannot be stored right now. Raises Interrupted."""
         reason = error.message
         if reason not in self._reported_reasons:

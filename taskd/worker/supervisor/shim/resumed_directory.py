@@ -17,27 +17,27 @@ import msgspec
 
 from taskd.core.tasks.arrays import short_id
 from taskd.core.tasks.checkpoints import task_of_fence
-from taskd.core.tasks.spec import ResumePlan, encodable
+from taskd.core.tasks.spec import ResumePlan, escape_surrogates
 from taskd.errors import ProtocolError, short_list
 from taskd.files.archive import OPEN_REGULAR
 from taskd.files.copies.data_versions import next_version
 from taskd.files.copies.former_paths import FormerPaths
-from taskd.files.copies.index import INDEX_BYTES_MAX, CopyIndex, DataVersion, DirectoryHistory, decode_index
+from taskd.files.copies.index import INDEX_BYTES_MAX, DataVersion, DirectoryHistory, SnapshotIndex, decode_index
 from taskd.files.copies.restore import restore, restored_bytes
 from taskd.files.copies.sent_files import SentFiles
 from taskd.files.copies.tree import walk
-from taskd.files.left_files import CLEAN, HISTORY, WORK, KnownFiles
-from taskd.files.patterns import from_root, matches, with_plain_parents
-from taskd.files.results import State, state_of
+from taskd.files.leftover_files import CLEAN, HISTORY, WORK, KnownFiles
+from taskd.files.patterns import expand_hidden_parents, matches, rebase_on_root
+from taskd.files.results import State, file_state
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.tar import Header
-from taskd.files.writing import SYNCED_SINGLY_MAX, OnBytes, make_durable, replace_file
+from taskd.files.writing import INDIVIDUAL_FSYNCS_MAX, OnBytes, make_durable, replace_file
 from taskd.protocol.messages import AttemptOrigin
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
 from taskd.worker.supervisor.workdirs import remove_contents
 
-NAMED_MAX = 3
-TOPS_MAX = 32
+LISTED_NAMES_MAX = 3
+FORMER_ROOTS_MAX = 32
 _SYNCED_TYPES = (stat.S_IFREG, stat.S_IFDIR)  # Opening a pipe would block.
 
 
@@ -54,15 +54,21 @@ class ResumedDirectory:
         self._stored = stored
         self._on_bytes = on_bytes
         self._remarks: list[str] = []
-        self._patterns = [from_root(transfer.directory, pattern) for pattern in with_plain_parents(transfer.fetch)]
-        self.index = CopyIndex(fence, DirectoryHistory(), {}, {})
-        if stored.copy:
-            self.index = decode_index(_read_whole(stored.copy[0]))
+        self._patterns = [
+            rebase_on_root(transfer.directory, pattern) for pattern in expand_hidden_parents(transfer.fetch)
+        ]
+        self.index = SnapshotIndex(fence, DirectoryHistory(), {}, {})
+        if stored.snapshot:
+            self.index = decode_index(_read_whole(stored.snapshot[0]))
             self.index.fence = fence
         if self._plan.directory:
             self._load_history()
-        self._previous_top = os.fsdecode(self.index.history.tops[-1]) if self.index.history.tops else directory.top
-        self.former_paths = FormerPaths(directory.top, self.index.history.tops[-TOPS_MAX:])
+        self._previous_root = (
+            os.fsdecode(self.index.history.sandbox_roots[-1])
+            if self.index.history.sandbox_roots
+            else directory.sandbox_root
+        )
+        self.former_paths = FormerPaths(directory.sandbox_root, self.index.history.sandbox_roots[-FORMER_ROOTS_MAX:])
 
     def fill(self, staging: Staging) -> None:
         """Restore the state from earlier attempts if necessary, merge the sent files into it, and save the history.
@@ -73,42 +79,46 @@ class ResumedDirectory:
         The sent files are first unpacked elsewhere, because the task may have modified its versions of them. Afterward,
         `staging` knows which files are unchanged since they were sent.
         """
-        top = self._directory.top
+        sandbox_root = self._directory.sandbox_root
         history = self.index.history
         unpacked = f"{self._directory.path}/sent"
         os.makedirs(f"{unpacked}/{WORK}", 0o700)
         with staging.redirected_to(f"{unpacked}/{WORK}"):
             staging.unpack_sent(self._stored)
-        sent = SentFiles(top, unpacked, history, self._on_bytes)
+        sent = SentFiles(sandbox_root, unpacked, history, self._on_bytes)
         if self._plan.kind == "copy":
-            self._restore_copy(staging, sent)
+            self._restore_snapshot(staging, sent)
         if self.is_replaced:  # The scratch directory is a symlink, which may lead to another attempt's files.
             raise ProtocolError("its directory is a link")
         if self._plan.kind == "beginning":
             sent.move_all()
         else:
             sent.overlay(
-                is_result=lambda name: matches(_in_work(name), self._patterns),
+                is_result=lambda name: matches(_relative_to_scratch(name), self._patterns),
                 start=os.fsencode(f"{WORK}/{self._transfer.directory}"),
-                provided={os.fsencode(f"{WORK}/{name}") for name in (*KnownFiles.load(top).sent, *self._transfer.data)},
+                provided={
+                    os.fsencode(f"{WORK}/{name}")
+                    for name in (*KnownFiles.load(sandbox_root).sent, *self._transfer.data)
+                },
             )
         remove_contents(unpacked)
         os.makedirs(f"{self._directory.work}/{self._transfer.directory}", exist_ok=True)
         # These names are relative to the sandbox root, so one without a slash is outside the scratch directory.
-        unchanged = [_in_work(name) for name in sent.unchanged() if b"/" in name]
-        staging.set_sent(unchanged, applied=[_in_work(name) for name in history.sent])
-        other_tops = [other for other in history.tops if other != os.fsencode(top)]
-        history.tops = [*other_tops, os.fsencode(top)][-TOPS_MAX:]
-        make_durable([f"{top}/{os.fsdecode(name)}" for name in sent.updated])  # Sync before the history lists them.
+        unchanged = [_relative_to_scratch(name) for name in sent.unchanged() if b"/" in name]
+        staging.set_sent(unchanged, applied=[_relative_to_scratch(name) for name in history.sent])
+        other_roots = [other for other in history.sandbox_roots if other != os.fsencode(sandbox_root)]
+        history.sandbox_roots = [*other_roots, os.fsencode(sandbox_root)][-FORMER_ROOTS_MAX:]
+        # Sync before the history lists them.
+        make_durable([f"{sandbox_root}/{os.fsdecode(name)}" for name in sent.updated])
         self._save_history()
         if sent.withheld:
             task = short_id(task_of_fence(self.index.fence))
             self._remarks.append(
-                f"Not applied, to protect the task's own files: {self._listed(sent.withheld)}. To apply one, "
+                f"Not applied, to protect the task's own files: {self._format_names(sent.withheld)}. To apply one, "
                 f"run `tar -cP FILE | taskd exec {task} -- tar -xmP` before the next retry"
             )
         if sent.updated:
-            self._remarks.append(f"Your changes apply to {self._listed(sent.updated)}")
+            self._remarks.append(f"Your changes apply to {self._format_names(sent.updated)}")
 
     def data_version(self, link: str, parts: list[str], unpacked: str) -> DataVersion:
         """Return the timestamps for one `--data` path, whose cache location is `unpacked`. Call this after `fill`."""
@@ -123,15 +133,17 @@ class ResumedDirectory:
         """Return the latest mtime of the files that the task has written."""
         sent = self.index.history.sent
         files = (
-            (name, status) for name, status in walk(os.fsencode(self._directory.top)) if stat.S_ISREG(status.st_mode)
+            (name, status)
+            for name, status in walk(os.fsencode(self._directory.sandbox_root))
+            if stat.S_ISREG(status.st_mode)
         )
-        written = (status for name, status in files if name not in sent or not sent[name].has_time_of(status))
+        written = (status for name, status in files if name not in sent or not sent[name].matches_mtime(status))
         return max((status.st_mtime_ns for status in written), default=0)
 
     def mark_dirty(self) -> None:
         """Durably remove the `mark_clean` marker before the command starts."""
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(marker := f"{self._directory.top}/{CLEAN}")
+            os.unlink(marker := f"{self._directory.sandbox_root}/{CLEAN}")
             make_durable([marker])
 
     def mark_clean(self) -> None:
@@ -139,51 +151,56 @@ class ResumedDirectory:
 
         Best effort: without the marker, a recent snapshot may be preferred.
         """
-        top = self._directory.top
+        sandbox_root = self._directory.sandbox_root
         with contextlib.suppress(OSError):
             # `make_durable` syncs the whole file system for this many paths.
-            names = (name for name, status in walk(os.fsencode(top)) if stat.S_IFMT(status.st_mode) in _SYNCED_TYPES)
-            make_durable([f"{top}/{os.fsdecode(name)}" for name in islice(names, SYNCED_SINGLY_MAX + 1)])
-            os.close(os.open(f"{top}/{CLEAN}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-            make_durable([f"{top}/{CLEAN}"])
+            names = (
+                name for name, status in walk(os.fsencode(sandbox_root)) if stat.S_IFMT(status.st_mode) in _SYNCED_TYPES
+            )
+            make_durable([f"{sandbox_root}/{os.fsdecode(name)}" for name in islice(names, INDIVIDUAL_FSYNCS_MAX + 1)])
+            os.close(os.open(f"{sandbox_root}/{CLEAN}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+            make_durable([f"{sandbox_root}/{CLEAN}"])
 
-    def installed(self, known: Mapping[str, State]) -> dict[bytes, State]:
+    def installed_states(self, known: Mapping[str, State]) -> dict[bytes, State]:
         """Return the state of each data symlink and installer-created file, by name relative to the sandbox root.
 
         `known` is `KnownFiles.sent`, which includes installed files as well as those that the user sent.
         """
-        found = {}
+        states = {}
         for name in (*known, *self._transfer.data):
-            whole_name = os.fsencode(f"{WORK}/{name}")
-            if whole_name in self.index.history.sent:
+            full_name = os.fsencode(f"{WORK}/{name}")
+            if full_name in self.index.history.sent:
                 continue
             with contextlib.suppress(FileNotFoundError):
                 status = os.lstat(f"{self._directory.work}/{name}")
                 is_data = name in self._transfer.data and stat.S_ISLNK(status.st_mode)
-                if is_data or (stat.S_ISREG(status.st_mode) and state_of(status) == known.get(name)):
-                    found[whole_name] = state_of(status)
-        return found
+                if is_data or (stat.S_ISREG(status.st_mode) and file_state(status) == known.get(name)):
+                    states[full_name] = file_state(status)
+        return states
 
-    def origin(self) -> AttemptOrigin:
+    def describe_origin(self) -> AttemptOrigin:
         """Describe for the user what the attempt resumes from. Call this after the former paths are linked."""
         remarks = list(self._remarks)
-        if self._previous_top != self._directory.top:
-            fate = "leads there" if self.former_paths.leads_here(f"{self._previous_top}/{WORK}") else "cannot be used"
-            remarks.append(f"Its real path has changed to {self._directory.work}, and the old path {fate}")
+        if self._previous_root != self._directory.sandbox_root:
+            old_path_status = (
+                "leads there" if self.former_paths.resolves_here(f"{self._previous_root}/{WORK}") else "cannot be used"
+            )
+            remarks.append(f"Its real path has changed to {self._directory.work}, and the old path {old_path_status}")
         remarks += (
-            f"An earlier attempt's directory has moved to {path}" for path in self.former_paths.moved_aside.values()
+            f"An earlier attempt's directory has moved to {path}" for path in self.former_paths.displaced.values()
         )
         plan = self._plan
         index = plan.index if plan.kind == "copy" else ""
-        return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.uncopied_s).bounded()
+        return AttemptOrigin(plan.kind, index, ". ".join([plan.text, *remarks]), plan.unsaved_s).bounded()
 
     def moved_warning(self) -> str:
         """Return a warning if the directory's real path changed since the previous attempt, otherwise ""."""
-        if self._previous_top == self._directory.top:
+        if self._previous_root == self._directory.sandbox_root:
             return ""
         return (
-            f"the real path of its directory has changed from {os.path.dirname(self._previous_top)} to "
-            f"{os.path.dirname(self._directory.top)}. A program that compares paths may have reset some state, as "
+            f"the real path of its directory has changed from {os.path.dirname(self._previous_root)} to "
+            f"{os.path.dirname(self._directory.sandbox_root)}. A program that compares paths may have reset some "
+            "state, as "
             "Lightning does with its best score. Use --constraint to keep such a task on workers with the same path"
         )
 
@@ -192,28 +209,31 @@ class ResumedDirectory:
         """Whether a later attempt on another worker of this machine has taken the path: see FormerPaths."""
         return os.path.islink(self._directory.work)
 
-    def _restore_copy(self, staging: Staging, sent: SentFiles) -> None:
+    def _restore_snapshot(self, staging: Staging, sent: SentFiles) -> None:
         """Replace the empty scratch directory with an earlier attempt's snapshot."""
         staging.require_bytes(restored_bytes(self.index))
         os.rmdir(self._directory.work)
-        pack_descriptors = self._stored.copy[1:]  # The first descriptor is the index.
+        pack_descriptors = self._stored.snapshot[1:]  # The first descriptor is the index.
         packs_by_name = dict(zip(self._plan.packs, pack_descriptors, strict=True))
-        restore(self._directory.top, self.index, packs_by_name, sent, self._on_bytes)
+        restore(self._directory.sandbox_root, self.index, packs_by_name, sent, self._on_bytes)
 
-    def _listed(self, names: Sequence[bytes]) -> str:
+    def _format_names(self, names: Sequence[bytes]) -> str:
         """Format a short list of these names, relative to the command's working directory."""
         start = f"/{self._transfer.directory}"
-        return short_list(sorted(encodable(os.path.relpath(f"/{_in_work(name)}", start)) for name in names), NAMED_MAX)
+        return short_list(
+            sorted(escape_surrogates(os.path.relpath(f"/{_relative_to_scratch(name)}", start)) for name in names),
+            LISTED_NAMES_MAX,
+        )
 
     def _save_history(self) -> None:
         """Write the history to the sandbox root, for a later attempt that resumes there."""
-        path = f"{self._directory.top}/{HISTORY}"
+        path = f"{self._directory.sandbox_root}/{HISTORY}"
         replace_file(path, Header(HISTORY, 0o600), [msgspec.msgpack.encode(self.index.history)])
         make_durable([path])
 
     def _load_history(self) -> None:
         """Load the history that an earlier attempt saved in the sandbox root. On failure, keep the snapshot's."""
-        path = f"{self._directory.top}/{HISTORY}"
+        path = f"{self._directory.sandbox_root}/{HISTORY}"
         with contextlib.suppress(OSError, ValueError, ProtocolError), open(os.open(path, OPEN_REGULAR), "rb") as file:
             self.index.history = msgspec.msgpack.decode(_read_whole(file.fileno()), type=DirectoryHistory)
 
@@ -225,6 +245,6 @@ def _read_whole(descriptor: int) -> bytes:
     return os.pread(descriptor, size_bytes, 0)
 
 
-def _in_work(name: bytes) -> str:
+def _relative_to_scratch(name: bytes) -> str:
     """Convert a name relative to the sandbox root to one relative to the scratch directory."""
     return os.fsdecode(name).removeprefix(f"{WORK}/")

@@ -12,8 +12,8 @@ import struct
 import termios
 import time
 
-from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
-from taskd.util.system.programs import exit_code_of_status
+from taskd.util.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, set_reset_on_close
+from taskd.util.system.programs import shell_exit_code
 from taskd.worker.supervisor import process_tree
 
 HEARTBEAT_S = 0.5  # The shim wakes at least once a second.
@@ -39,7 +39,7 @@ class AttemptSession:
     def __init__(self, input_file: int, outputs: dict[int, FrameKind], connection: socket.socket | None = None) -> None:
         self.pid = 0
         self.status: int | None = None
-        self.is_over = False
+        self.is_closed = False
         self.is_terminal = os.isatty(input_file)
         self._stream: StreamEnd | None = None
         self._detached_at = time.monotonic()
@@ -49,7 +49,7 @@ class AttemptSession:
         self._outputs = outputs
         self._open_files = {input_file, *outputs}
         self._input_buffer = bytearray()
-        self._has_input_ended = False
+        self._has_input_eof = False
         self._has_sent_all = False  # The client then closes the stream, so that no reset can overtake the last frames.
         for file in self._open_files:
             os.set_blocking(file, False)
@@ -126,7 +126,7 @@ class AttemptSession:
         if kind == FrameKind.DATA and self._input in self._open_files:
             self._input_buffer += data
         elif kind == FrameKind.EOF:
-            self._has_input_ended = True
+            self._has_input_eof = True
         elif kind == FrameKind.RESIZE and self.is_terminal:
             with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
                 size = json.loads(data)
@@ -137,11 +137,11 @@ class AttemptSession:
         if self.pid and self.status is None:
             pids = [pid for pid in process_tree.descendants() if self._owns_process(pid)]
             process_tree.signal_groups(pids, signal.SIGKILL)
-            self.refuse(message)
+            self.send_rejection(message)
         if self._stream is None:
             self.close()
 
-    def refuse(self, message: str) -> None:
+    def send_rejection(self, message: str) -> None:
         """Send a final REFUSED frame, so that the client does not mistake the close for a broken connection."""
         if self._stream is not None and not self._has_sent_all:
             self._stream.send_json(FrameKind.REFUSED, message=message, exit_code=128 + signal.SIGKILL)
@@ -150,9 +150,9 @@ class AttemptSession:
 
     def close(self) -> None:
         """Release all descriptors. A process that is still running gets SIGHUP, as after a logout."""
-        if self.is_over:
+        if self.is_closed:
             return
-        self.is_over = True
+        self.is_closed = True
         if self._stream is not None:
             self._stream.close()
         if self.pid and self.status is None:
@@ -178,15 +178,15 @@ class AttemptSession:
             return
         except OSError:  # The program has closed its input.
             self._input_buffer.clear()
-        if self._has_input_ended and not self._input_buffer and not self.is_terminal:
-            self._has_input_ended = False
-            self._end_input()
+        if self._has_input_eof and not self._input_buffer and not self.is_terminal:
+            self._has_input_eof = False
+            self._close_input()
 
-    def _end_input(self) -> None:
+    def _close_input(self) -> None:
         """Give the program EOF, by shutting down the sending half of the connection or by closing its input pipe."""
         if self._port_connection is not None:
             with contextlib.suppress(OSError):
-                reset_at_close(self._port_connection, is_wanted=False)
+                set_reset_on_close(self._port_connection, is_enabled=False)
                 self._port_connection.shutdown(socket.SHUT_WR)
         elif self._input in self._open_files:
             self._open_files.remove(self._input)
@@ -197,13 +197,13 @@ class AttemptSession:
 
         While the process runs, each call reads one chunk per output. After it exits, the outputs are drained.
         """
-        has_ended = self.status is not None
+        has_exited = self.status is not None
         for file, kind in list(self._outputs.items()):
             while not stream.is_full:
                 try:
                     data = os.read(file, CHUNK_BYTES)
                 except BlockingIOError:
-                    if has_ended:  # A background process may keep the output open forever.
+                    if has_exited:  # A background process may keep the output open forever.
                         del self._outputs[file]
                     break
                 except OSError:
@@ -215,16 +215,16 @@ class AttemptSession:
                     del self._outputs[file]
                     break
                 stream.send(kind, data)
-                if not has_ended:
+                if not has_exited:
                     break
         if not self._outputs and not self._has_sent_all:
-            self._send_end(stream)
+            self._send_final_frame(stream)
 
-    def _send_end(self, stream: StreamEnd) -> None:
+    def _send_final_frame(self, stream: StreamEnd) -> None:
         """Send the last frame: EOF for a forwarded port, or the exit code of a process once it is known."""
         if self._port_connection is not None:
             stream.send(FrameKind.EOF)
             self._has_sent_all = True
         elif self.status is not None:
-            stream.send_json(FrameKind.EXIT, exit_code=exit_code_of_status(self.status))
+            stream.send_json(FrameKind.EXIT, exit_code=shell_exit_code(self.status))
             self._has_sent_all = True

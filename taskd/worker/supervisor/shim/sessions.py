@@ -14,7 +14,14 @@ import msgspec
 from msgspec import Meta, Struct
 
 from taskd.util.ipc.frames import close_all
-from taskd.util.ipc.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
+from taskd.util.ipc.stream_frames import (
+    LOOPBACK,
+    TASK_TERMINAL,
+    FrameKind,
+    StreamEnd,
+    build_stream_request,
+    set_reset_on_close,
+)
 from taskd.util.system import programs
 from taskd.worker.supervisor.messages import EnterProcess
 from taskd.worker.supervisor.shim.command import SETUP_FAILED_STATUS, NotStarted
@@ -86,7 +93,7 @@ class Sessions:
         """
         if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
-                stream = StreamEnd(message.socket, request_head(message.stream, "task", message.key))
+                stream = StreamEnd(message.socket, build_stream_request(message.stream, "task", message.key))
                 self._handshake_deadlines[stream] = time.monotonic() + OPEN_TIMEOUT_S
 
     def choose_port(self) -> None:
@@ -113,14 +120,14 @@ class Sessions:
             if frames and not stream.is_closed:
                 kind, payload = frames[0]
                 if kind == FrameKind.OPEN:
-                    self._answer(stream, payload)
+                    self._handle_open(stream, payload)
                     continue
             if stream.is_closed or time.monotonic() > deadline:
                 del self._handshake_deadlines[stream]
                 stream.close()
         for session in self._sessions:
             session.advance()
-        self._forget_ended()
+        self._remove_closed_sessions()
 
     def on_task_started(self, pid: int) -> None:
         """Hand the task's terminal over to its command: close the shim's copy, and tie the session to this process."""
@@ -130,35 +137,35 @@ class Sessions:
             if TASK_TERMINAL in self._terminals:
                 self._terminals[TASK_TERMINAL].pid = pid
 
-    def on_child_ended(self, pid: int, status: int) -> None:
+    def on_child_exited(self, pid: int, status: int) -> None:
         for session in self._sessions:
             if session.pid == pid and session.status is None:
                 session.status = status
 
-    def on_task_ended(self) -> None:
+    def on_task_finished(self) -> None:
         """Kill the processes started by clients. The sessions stay open until their remaining output is sent."""
         self.start_command = None
         for session in self._sessions:
             if session is not self._terminals.get(TASK_TERMINAL):
                 session.interrupt("the task has finished")
-        self._forget_ended()
+        self._remove_closed_sessions()
 
     def close(self) -> None:
         for stream in self._handshake_deadlines:
             stream.close()
         for session in self._sessions:
-            session.refuse("the task has finished")
+            session.send_rejection("the task has finished")
             session.close()
         self.on_task_started(pid=0)  # Closes the task's terminal if no command has taken it.
 
-    def _forget_ended(self) -> None:
-        if any(session.is_over for session in self._sessions):
-            self._sessions = [session for session in self._sessions if not session.is_over]
-            self._terminals = {name: session for name, session in self._terminals.items() if not session.is_over}
+    def _remove_closed_sessions(self) -> None:
+        if any(session.is_closed for session in self._sessions):
+            self._sessions = [session for session in self._sessions if not session.is_closed]
+            self._terminals = {name: session for name, session in self._terminals.items() if not session.is_closed}
 
     # -- Opening -------------------------------------------------------------------------------------------------------
 
-    def _answer(self, stream: StreamEnd, content: bytes) -> None:
+    def _handle_open(self, stream: StreamEnd, content: bytes) -> None:
         """Respond to a client's OPEN frame with OPENED or REFUSED, and attach its stream to the requested session.
 
         A stream without a session stays in `_handshake_deadlines` until the client reads the response and closes it.
@@ -167,14 +174,14 @@ class Sessions:
             request = _decode_request(content)
             session = self._open(request)
             port = request.port or self.port
-            is_described = session is None and port and _is_listening(port)
-        except NotStarted as problem:
-            stream.send_json(FrameKind.REFUSED, message=problem.error.message, exit_code=problem.status)
+            should_report_port = session is None and port and _is_listening(port)
+        except NotStarted as failure:
+            stream.send_json(FrameKind.REFUSED, message=failure.error.message, exit_code=failure.status)
         except (OSError, ValueError, RecursionError) as error:
             message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
             stream.send_json(FrameKind.REFUSED, message=message, exit_code=SETUP_FAILED_STATUS)
         else:
-            stream.send_json(FrameKind.OPENED, port=port if is_described else 0)
+            stream.send_json(FrameKind.OPENED, port=port if should_report_port else 0)
             if session is not None:
                 del self._handshake_deadlines[stream]
                 session.attach(stream)
@@ -214,14 +221,14 @@ class Sessions:
             self._awaits_terminal = False
             self.task_terminal = program_end, request.term
         else:
-            self._start(session, request, [program_end] * 3)
+            self._start_process(session, request, [program_end] * 3)
         self._terminals[request.name] = session
         return session
 
     def _open_process(self, request: OpenRequest) -> AttemptSession:
         stdin, stdout, stderr = (os.pipe() for _ in range(3))
         session = AttemptSession(stdin[1], {stdout[0]: FrameKind.DATA, stderr[0]: FrameKind.STDERR})
-        self._start(session, request, [stdin[0], stdout[1], stderr[1]])
+        self._start_process(session, request, [stdin[0], stdout[1], stderr[1]])
         return session
 
     def _open_port(self, request: OpenRequest) -> AttemptSession:
@@ -232,18 +239,18 @@ class Sessions:
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            reset_at_close(connection, is_wanted=True)
+            set_reset_on_close(connection, is_enabled=True)
             connection.settimeout(PORT_TIMEOUT_S)
             connection.connect((LOOPBACK, port))
             # Another user may have started listening since the check above.
-            if not _users_at(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
+            if not _uids_on_port(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
                 raise ValueError("another user has taken the task's port")
         except (OSError, ValueError):
             connection.close()
             raise
         return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
 
-    def _start(self, session: AttemptSession, request: OpenRequest, files: list[int]) -> None:
+    def _start_process(self, session: AttemptSession, request: OpenRequest, files: list[int]) -> None:
         """Start a session's process with `files`, and close the shim's copies of them."""
         try:
             if self.start_command is None:
@@ -264,11 +271,11 @@ def _is_listening(port: int) -> bool:
 
     Another user may have bound the port on another address, and must not get the client's data.
     """
-    users = _users_at(port)
+    users = _uids_on_port(port)
     return bool(users) and users <= {0, os.geteuid()}
 
 
-def _users_at(port: int, from_port: int | None = None) -> set[int]:
+def _uids_on_port(port: int, from_port: int | None = None) -> set[int]:
     """Return the UIDs that listen on `port`, on any address, or that have a connection to it from `from_port`."""
     local_end = b":%04X" % port
     remote_end = None if from_port is None else b":%04X" % from_port

@@ -13,9 +13,9 @@ from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptWarnings
 from taskd.worker.supervisor.shim.descendants import Descendants
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import AttemptEnding
 from taskd.worker.supervisor.shim.event_loop import ShimEventLoop
-from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolEnd, not_built
+from taskd.worker.supervisor.shim.installer import TOOL_S_MAX, ToolResult, environment_error
+from taskd.worker.supervisor.shim.lifecycle import AttemptLifecycle
 from taskd.worker.supervisor.shim.periodic_checks import PeriodicChecks
 from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.spawner import ProcessSpawner
@@ -33,7 +33,7 @@ class ShimSetupHost:
         supervisor: SupervisorConnection,
         config: AttemptConfig,
         descriptors: AttemptDescriptors,
-        ending: AttemptEnding,
+        lifecycle: AttemptLifecycle,
         terminator: AttemptTerminator,
         warnings: AttemptWarnings,
         checks: PeriodicChecks,
@@ -43,7 +43,7 @@ class ShimSetupHost:
         self._supervisor = supervisor
         self._config = config
         self._descriptors = descriptors
-        self._ending = ending
+        self._lifecycle = lifecycle
         self._terminator = terminator
         self._warnings = warnings
         self._checks = checks
@@ -57,7 +57,7 @@ class ShimSetupHost:
         """Report a new setup step, and suspend the task's time limit, which does not cover setup."""
         self._unpacked_bytes = 0
         self._is_in_setup = True
-        self._ending.suspend_timeout()
+        self._lifecycle.suspend_timeout()
         self._supervisor.send(step)
 
     def on_unpacked(self, size_bytes: int) -> None:
@@ -65,21 +65,21 @@ class ShimSetupHost:
         self._unpacked_bytes += size_bytes
         if time.monotonic() >= self._checks.due_at:
             self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
-            self._loop.raise_if_ending()
+            self._loop.raise_if_stopping()
 
     def warn(self, text: str) -> None:
         self._warnings.add(text)
 
     def pause(self) -> None:
         """Wait briefly during setup. Raises Interrupted if the attempt must stop."""
-        self._loop.raise_if_ending(SETUP_POLL_S)
+        self._loop.raise_if_stopping(SETUP_POLL_S)
 
     def close_at_end(self, descriptor: int) -> None:
         self._descriptors.close_at_end(descriptor)
 
     def run_tool(
         self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int], *, has_limits: bool
-    ) -> ToolEnd:
+    ) -> ToolResult:
         """Run a setup tool, such as uv, and wait for it to exit. Raises Interrupted or NotStarted.
 
         With `has_limits`, the task's resource limits apply. All tools of an attempt share a time limit of TOOL_S_MAX.
@@ -92,18 +92,20 @@ class ShimSetupHost:
         try:
             while tool.status is None:
                 if time.monotonic() > self._tools_deadline:
-                    raise not_built(f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours")
-                if memory_bytes_max is not None and tool.exceed(memory_bytes_max):
+                    raise environment_error(
+                        f"the project's packages were not installed after {TOOL_S_MAX / 3600:g} hours"
+                    )
+                if memory_bytes_max is not None and tool.exceeds_memory(memory_bytes_max):
                     self._terminator.fail(out_of_memory(memory_bytes_max), Outcome.OOM)
                 self.pause()
                 tool.reap()
-            self._loop.raise_if_ending()  # The supervisor may have killed the tool along with the cgroup.
+            self._loop.raise_if_stopping()  # The supervisor may have killed the tool along with the cgroup.
         finally:
             self._terminator.kill_all(tool)
-        return ToolEnd(tool.status, tool.cpu_s)
+        return ToolResult(tool.status, tool.cpu_s)
 
     def finish(self) -> None:
         """Restart the task's time limit and report the end of the setup, if any step was reported."""
         if self._is_in_setup:
-            self._ending.restart_timeout(time.monotonic())
-            self._supervisor.send(shim_msg.SetupEnded())
+            self._lifecycle.restart_timeout(time.monotonic())
+            self._supervisor.send(shim_msg.SetupFinished())

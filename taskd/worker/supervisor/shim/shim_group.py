@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 
-from taskd.worker.supervisor.cgroups import Cgroups
+from taskd.worker.supervisor.cgroups import CgroupTree
 
 
 class ShimGroup:
@@ -19,11 +19,11 @@ class ShimGroup:
     Create it while the shim is in that cgroup and before it drops privileges. Raises OSError.
     """
 
-    def __init__(self, cgroups: Cgroups) -> None:
-        own_group = cgroups.of_shim(os.getpid())
-        self._inside_fd = own_group.open_for_joining()
-        self._outside_fd = cgroups.outside_shims().open_for_joining()
-        self._oom_group_fd = own_group.open_oom_group()
+    def __init__(self, cgroups: CgroupTree) -> None:
+        shim_cgroup = cgroups.group_for_shim(os.getpid())
+        self._inside_fd = shim_cgroup.open_for_joining()
+        self._outside_fd = cgroups.shared_shim_group().open_for_joining()
+        self._oom_group_fd = shim_cgroup.open_oom_group()
         os.write(self._oom_group_fd, b"0")  # An earlier shim with this PID may have died outside the cgroup.
         self._is_outside = False
 

@@ -7,24 +7,24 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.checkpoints import CopyId
+from taskd.core.tasks.checkpoints import SnapshotId
 from taskd.core.tasks.spec import ErrorInfo, Outcome, error_info
 from taskd.errors import TaskdError, describe
-from taskd.files.left_files import KnownFiles
+from taskd.files.leftover_files import KnownFiles
 from taskd.files.staging import Staging
 from taskd.files.upload import DeliveryProgress, Wait
-from taskd.protocol.messages import CopyStatus
+from taskd.protocol.messages import SnapshotStatus
 from taskd.worker.supervisor import shim_messages as shim_msg
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.shim import command
 from taskd.worker.supervisor.shim.attempt_config import AttemptConfig
 from taskd.worker.supervisor.shim.attempt_output import AttemptOutput, AttemptWarnings
-from taskd.worker.supervisor.shim.copier import Copier
 from taskd.worker.supervisor.shim.descriptors import AttemptDescriptors
-from taskd.worker.supervisor.shim.ending import Interrupted
-from taskd.worker.supervisor.shim.pause import Freezer, GroupFreezer, Pauses, SignalFreezer
+from taskd.worker.supervisor.shim.lifecycle import Interrupted
+from taskd.worker.supervisor.shim.pause import CgroupFreezer, Freezer, PauseController, SignalFreezer
 from taskd.worker.supervisor.shim.process import SupervisorConnection
 from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
+from taskd.worker.supervisor.shim.snapshotter import Snapshotter
 from taskd.worker.supervisor.shim.terminator import AttemptTerminator
 
 
@@ -47,13 +47,13 @@ class AttemptSnapshots:
         self._output = output
         self._warnings = warnings
         self.resumed: ResumedDirectory | None = None
-        self._copier: Copier | None = None
-        self._copy_status: CopyStatus | None = None  # as last reported
+        self._snapshotter: Snapshotter | None = None
+        self._snapshot_status: SnapshotStatus | None = None  # as last reported
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether the task has `resume` and its command has started."""
-        return self._copy_status is not None
+        return self._snapshot_status is not None
 
     @property
     def is_directory_replaced(self) -> bool:
@@ -70,7 +70,7 @@ class AttemptSnapshots:
             on_unpacked,
         )
         self.resumed.fill(staging)
-        self._descriptors.close_unpacked_archives(self._descriptors.stored.copy)
+        self._descriptors.close_unpacked_archives(self._descriptors.stored.snapshot)
 
     def start(self, known_files: KnownFiles) -> None:
         """Link the former paths and start the snapshotter, once the files are staged. Raises OSError or NotStarted."""
@@ -83,30 +83,32 @@ class AttemptSnapshots:
         if error := self._stray_path_error():
             raise command.NotStarted(error.type, error.message, command.SETUP_FAILED_STATUS)
         self.resumed.mark_dirty()
-        self._copier = self._make_copier(self.resumed, known_files)
-        self._terminator.attach_copier(self._copier)
-        self._copier.start()
+        self._snapshotter = self._create_snapshotter(self.resumed, known_files)
+        self._terminator.attach_snapshotter(self._snapshotter)
+        self._snapshotter.start()
 
     def on_command_started(self) -> None:
-        if self.resumed is not None and self._copier is not None:
+        if self.resumed is not None and self._snapshotter is not None:
             self._announce_origin(self.resumed)
-            self._copier.on_command_started()
+            self._snapshotter.on_command_started()
 
-    def pauses_held_off(self) -> contextlib.AbstractContextManager[object]:
-        return self._copier.pauses.held_off() if self._copier is not None else contextlib.nullcontext()
+    def pauses_suppressed(self) -> contextlib.AbstractContextManager[object]:
+        return self._snapshotter.pauses.suppressed() if self._snapshotter is not None else contextlib.nullcontext()
 
     def monitor(self) -> None:
         """Enforce the snapshotter's limits, check the paths, and report any new snapshot or problem."""
-        if self._copier is None or self._copy_status is None:
+        if self._snapshotter is None or self._snapshot_status is None:
             return
-        self._copier.check()
+        self._snapshotter.check()
         self.fail_if_paths_conflict()
-        status = replace(self._copy_status, newest=self._copier.newest, problem=self._copier.problem()).bounded()
-        if status != self._copy_status and self._supervisor.is_writable:
-            if status.problem and not self._copy_status.problem:
+        status = replace(
+            self._snapshot_status, newest=self._snapshotter.newest, problem=self._snapshotter.overdue_reason()
+        ).bounded()
+        if status != self._snapshot_status and self._supervisor.is_writable:
+            if status.problem and not self._snapshot_status.problem:
                 self._output.write_notice(status.problem)
-            self._copy_status = status
-            self._supervisor.send(shim_msg.CopiesChanged(status))
+            self._snapshot_status = status
+            self._supervisor.send(shim_msg.SnapshotStatusChanged(status))
 
     def fail_if_paths_conflict(self) -> None:
         """Fail a `resume` attempt if its current path or a former one leads to another directory.
@@ -123,7 +125,7 @@ class AttemptSnapshots:
 
     def _stray_path_error(self) -> ErrorInfo | None:
         assert self.resumed is not None
-        if not (path := self.resumed.former_paths.find_stray()):
+        if not (path := self.resumed.former_paths.find_unsafe_path()):
             return None
         text = f"its former directory {path} exists here, so stored paths could lead to the wrong files"
         return error_info("StrayDirectory", f"{text}: remove it, or retry with a --constraint for another machine")
@@ -134,49 +136,49 @@ class AttemptSnapshots:
         No snapshot is needed after a success. A failed upload only adds a warning.
         """
         assert self.resumed is not None
-        assert self._copier is not None
-        assert self._copy_status is not None
-        self._copier.join()
+        assert self._snapshotter is not None
+        assert self._snapshot_status is not None
+        self._snapshotter.join()
         if outcome is Outcome.OK or self.is_directory_replaced:
             return
         self.resumed.mark_clean()  # Before the upload, which never finishes during a cluster-wide shutdown.
         self.monitor()  # The leader also needs the last snapshot of the running program.
         try:
-            self._copier.copy_last(on_progress, wait)
+            self._snapshotter.take_final_snapshot(on_progress, wait)
         except (OSError, TaskdError, Interrupted) as error:
             self._warnings.add(f"only its worker has the newest state, because the snapshot failed: {describe(error)}")
         else:
-            self._copy_status = CopyStatus(self._copy_status.origin, self._copier.newest)
-            self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
+            self._snapshot_status = SnapshotStatus(self._snapshot_status.origin, self._snapshotter.newest)
+            self._supervisor.send(shim_msg.SnapshotStatusChanged(self._snapshot_status))
 
-    def result_id(self, *, is_success: bool) -> CopyId | None:
-        return self._copier.result_id(is_success=is_success) if self._copier is not None else None
+    def result_id(self, *, is_success: bool) -> SnapshotId | None:
+        return self._snapshotter.result_id(is_success=is_success) if self._snapshotter is not None else None
 
     def close(self) -> None:
-        if self._copier is not None:
-            self._copier.join()
+        if self._snapshotter is not None:
+            self._snapshotter.join()
         if self.resumed is not None:
             self.resumed.former_paths.remove()
 
-    def _make_copier(self, resumed: ResumedDirectory, known_files: KnownFiles) -> Copier:
+    def _create_snapshotter(self, resumed: ResumedDirectory, known_files: KnownFiles) -> Snapshotter:
         """Create the snapshotter, which pauses the command with the cgroup freezer or, failing that, with signals."""
         freezer: Freezer = SignalFreezer()
         if self._descriptors.freezer is not None:
-            freezer = GroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
-        installed = resumed.installed(known_files.sent)
-        return Copier(
+            freezer = CgroupFreezer(self._descriptors.freezer, self._config.assignment.memory_group)
+        installed = resumed.installed_states(known_files.sent)
+        return Snapshotter(
             self._config.directory,
             self._config.transfer,
             resumed.index,
             installed,
-            Pauses(freezer),
+            PauseController(freezer),
             self._output.encode_for_snapshot,
         )
 
     def _announce_origin(self, resumed: ResumedDirectory) -> None:
         """Report what this attempt resumes from, to the supervisor and to the user on stderr."""
-        self._copy_status = CopyStatus(resumed.origin())
-        self._supervisor.send(shim_msg.CopiesChanged(self._copy_status))
-        self._output.write_notice(self._copy_status.origin.text)
+        self._snapshot_status = SnapshotStatus(resumed.describe_origin())
+        self._supervisor.send(shim_msg.SnapshotStatusChanged(self._snapshot_status))
+        self._output.write_notice(self._snapshot_status.origin.text)
         if warning := resumed.moved_warning():
             self._warnings.add(warning)

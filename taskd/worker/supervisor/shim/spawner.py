@@ -19,7 +19,7 @@ class ProcessSpawner:
 
     def spawn(
         self,
-        line: msg.CommandLine,
+        command_line: msg.CommandLine,
         variables: dict[str, str],
         files: Sequence[int],
         cgroup: int | None,
@@ -29,4 +29,4 @@ class ProcessSpawner:
         if cgroup is None and self._oom.group is not None:
             cgroup = self._oom.group.fd_for_children
         with self._oom.score.for_children(has_reservation=self._config.reserved_bytes is not None):
-            return command.start_process(line, variables, files, cgroup, program)
+            return command.start_process(command_line, variables, files, cgroup, program)

@@ -20,7 +20,7 @@ from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.util.system.programs import find_pythons
 from taskd.worker.supervisor.messages import CacheKey
 from taskd.worker.supervisor.shim import cached_directory, checked_copy, data_copy
-from taskd.worker.supervisor.shim.installer import Installer, SetupHost, UvPlaces, not_built
+from taskd.worker.supervisor.shim.installer import Installer, SetupHost, UvPaths, environment_error
 from taskd.worker.supervisor.shim.python_environment import PythonEnvironment
 from taskd.worker.supervisor.shim.resumed_directory import ResumedDirectory
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
@@ -37,18 +37,18 @@ WITHOUT_USER_PACKAGES = {
 }
 
 
-def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
+def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
     """Return the cache directories that a task needs, each with the sizes of the archives to unpack there.
 
     This is the value of `StartProcess.cached`. `input_fds` are the task's open files. Raises OSError.
     """
-    files = StoredFiles.of(transfer, stored)
+    files = StoredFiles.from_descriptors(transfer, input_fds)
     data = list(files.data.values())
-    wanted: dict[CacheKey, dict[str, int]] = {}
+    environment_keys: dict[CacheKey, dict[str, int]] = {}
     if transfer.project is not None and files.environment is not None:
         data.append({transfer.project.environment: files.environment})
-        wanted = {_environment_key(transfer.data, transfer.project): {}, DOWNLOADS: {}}
-    return wanted | {_data_key(parts): _sizes_of(parts) for parts in data}
+        environment_keys = {_environment_key(transfer.data, transfer.project): {}, DOWNLOADS: {}}
+    return environment_keys | {_data_key(parts): _sizes_of(parts) for parts in data}
 
 
 def needed_keys(data: Mapping[str, tuple[str, ...]], project: ProjectSpec | None) -> tuple[CacheKey, ...]:
@@ -104,7 +104,7 @@ class TaskSetup:
         self._directory = directory
         self._worker_path = worker_variables.get("PATH", os.defpath)
         self._variables = {**worker_variables, **task_variables}
-        self._own_variables = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
+        self._task_variable_names = task_variables.keys() - {"PATH", "VIRTUAL_ENV", "CONDA_PREFIX"}
 
     def run(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
@@ -112,10 +112,10 @@ class TaskSetup:
         project = self._transfer.project
         if project is None or stored.environment is None:
             return {}
-        with self._staging.changes_as_sent() if project.local_packages else contextlib.nullcontext():
+        with self._staging.treat_changes_as_sent() if project.local_packages else contextlib.nullcontext():
             activation = self._provide_environment(project, stored.environment)
         # As after a manual `conda activate`, the command's variables take precedence.
-        return {name: value for name, value in activation.items() if name not in self._own_variables}
+        return {name: value for name, value in activation.items() if name not in self._task_variable_names}
 
     def _link_data(self, stored: StoredFiles, resumed: ResumedDirectory | None) -> None:
         """Unpack each data set into the cache if necessary, and link it into the task's directory.
@@ -136,7 +136,9 @@ class TaskSetup:
             version = resumed.data_version(link, list(parts), path) if resumed is not None else None
             if link in links_in_view:
                 path = self._add_to_view(view, link, path, version)
-            self._staging.link_data(link, path, version.laid_ns if version else None, is_again=may_have_old_links)
+            self._staging.link_data(
+                link, path, version.installed_ns if version else None, is_resumed=may_have_old_links
+            )
         for parent in {parent for link in links_in_view for parent in PurePath(link).parents}:
             os.chmod(f"{view}/{parent}", 0o500)  # Anything that a program wrote there would be lost.
 
@@ -152,53 +154,54 @@ class TaskSetup:
             self._staging.link_tree(unpacked, path, None, {})
         else:
             touched = {f"{unpacked}/{os.fsdecode(name)}".rstrip("/"): ns for name, ns in version.touched.items()}
-            self._staging.link_tree(unpacked, path, version.laid_ns, touched)
+            self._staging.link_tree(unpacked, path, version.installed_ns, touched)
         return path
 
-    def _ensure_unpacked(self, what: str, parts: dict[str, int]) -> str:
+    def _ensure_unpacked(self, label: str, parts: dict[str, int]) -> str:
         """Unpack these archives into the cache if necessary, and return the directory containing their files.
 
         The directory is locked until the attempt finishes. `label` identifies the data in messages.
         """
         cached_path = self._assignment.cached[_data_key(parts)]
         try:
-            copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, what, parts)
+            copy = checked_copy.open_if_recent(cached_path) or self._check_or_unpack(cached_path, label, parts)
         except FileNotFoundError:
-            raise FilesDamaged(f"the data {what!r} was removed from the cache while it was being unpacked") from None
+            raise FilesDamaged(f"the data {label!r} was removed from the cache while it was being unpacked") from None
         self._host.close_at_end(copy.lock)
         return copy.path
 
-    def _check_or_unpack(self, cached_path: str, what: str, parts: dict[str, int]) -> checked_copy.Copy:
+    def _check_or_unpack(self, cached_path: str, label: str, parts: dict[str, int]) -> checked_copy.LockedCopy:
         """Verify the cached copy of these archives, and unpack them if it is missing or changed.
 
         Only one task does this at a time. Waiting for the lock does not count as progress.
         """
-        step = SetupStep("unpacking", f"unpacks {what}")
-        others = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
+        step = SetupStep("unpacking", f"unpacks {label}")
+        other_versions = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}
 
-        def make(path: str) -> checked_copy.Description:
+        def populate(path: str) -> checked_copy.TreeFingerprint:
             self._host.report_step(step)
-            description = data_copy.CopyMaker(cached_path, parts, self._staging).make(path, others)
+            fingerprint = data_copy.DataCopyBuilder(cached_path, parts, self._staging).build(path, other_versions)
             self._host.report_step(replace(step, text=f"{step.text}: writes to the disk", activity="disk"))
-            return description
+            return fingerprint
 
         self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
         with cached_directory.locked(cached_path, self._host.pause):
             self._host.report_step(replace(step, text="checks its files in the cache"))
-            return checked_copy.open_or_make(cached_path, make)
+            return checked_copy.open_or_create(cached_path, populate)
 
     def _provide_environment(self, project: ProjectSpec, archive: int) -> dict[str, str]:
         """Provide the environment, and return the variables that activate it."""
         unpacked = self._ensure_unpacked("its list of packages", {project.environment: archive})
-        package_list = f"{unpacked}/{environment_archive.TOP}"
+        package_list = f"{unpacked}/{environment_archive.ROOT_DIRECTORY}"
         if not os.path.exists(f"{package_list}/{environment_archive.PACKAGES}"):
-            raise not_built(
-                f"the archive of its environment is missing {environment_archive.TOP}/{environment_archive.PACKAGES}"
+            raise environment_error(
+                "the archive of its environment is missing "
+                f"{environment_archive.ROOT_DIRECTORY}/{environment_archive.PACKAGES}"
             )
         cached = self._assignment.cached
         cached_path = cached[_environment_key(self._transfer.data, project)]
-        places = UvPlaces(self._assignment.uv, cached_path, cached[DOWNLOADS], self._directory, project.list_directory)
-        variables = {**self._variables, environment_archive.TOP_VARIABLE: package_list}
-        installer = Installer(self._host, places, variables, is_offline=bool(project.wheelhouse))
+        paths = UvPaths(self._assignment.uv, cached_path, cached[DOWNLOADS], self._directory, project.list_directory)
+        variables = {**self._variables, environment_archive.ROOT_VARIABLE: package_list}
+        installer = Installer(self._host, paths, variables, is_offline=bool(project.wheelhouse))
         environment = PythonEnvironment(self._host, installer, project, find_pythons(self._worker_path), package_list)
         return environment.provide(self._variables.get("PATH", os.defpath))

@@ -28,7 +28,7 @@ _FILTERS = frozenset({"gzip", "pigz", "bzip2", "xz", "zstd", "sort", "pv"})
 _GROUP_LAUNCHERS = frozenset({"timeout", "script", "torchrun", "pt_elastic"})
 
 
-class LivingProcess(NamedTuple):
+class LiveProcess(NamedTuple):
     """A running (non-zombie) process of a task."""
 
     parent: int
@@ -58,24 +58,24 @@ class _TermRound(NamedTuple):
     runtime: set[int]  # These keep containers running.
 
 
-class Termination:
+class StagedTermination:
     """Sends SIGTERM once to each descendant of this process, in rounds.
 
     Args:
         should_hang_up: Also send SIGHUP when there is no program to wait for. Interactive shells ignore SIGTERM.
     """
 
-    def __init__(self, *, hangs_up: bool) -> None:
+    def __init__(self, *, should_hang_up: bool) -> None:
         self.due_at = math.inf  # monotonic; when to call `advance` next
-        self._hangs_up = hangs_up
-        self._first_processes: set[int] = set()
+        self._should_hang_up = should_hang_up
+        self._initial_pids: set[int] = set()
         self._signalled: set[int] = set()
         self._awaited: set[int] = set()
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Send the first round."""
-        processes = _living_processes()
-        self._first_processes = set(processes)
+        processes = _live_processes()
+        self._initial_pids = set(processes)
         self._send_round(processes, now)
 
     def advance(self, now: float) -> None:
@@ -84,36 +84,36 @@ class Termination:
             self._awaited = set(filter(process_tree.is_running, self._awaited))
             self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
         else:
-            self._send_round(_living_processes(), now)
+            self._send_round(_live_processes(), now)
 
-    def _send_round(self, processes: Mapping[int, LivingProcess], now: float) -> None:
+    def _send_round(self, processes: Mapping[int, LiveProcess], now: float) -> None:
         """Send SIGTERM to the next set of processes, and record which must exit before the following round."""
-        plan = _plan_round(processes, self._without_signal(processes))
+        plan = _plan_round(processes, self._unsignaled_pids(processes))
         self._signalled |= plan.targets
         self._awaited = plan.awaited
         self.due_at = now + POLL_S if plan.awaited else math.inf
         _send_term(plan, processes)
-        if self._hangs_up and not plan.programs:
+        if self._should_hang_up and not plan.programs:
             process_tree.signal_groups(processes, signal.SIGHUP)
 
-    def _without_signal(self, processes: Mapping[int, LivingProcess]) -> set[int]:
+    def _unsignaled_pids(self, processes: Mapping[int, LiveProcess]) -> set[int]:
         """Return the processes that still need SIGTERM, excluding those started by a SIGTERM handler."""
         spared = set(self._signalled)
         for pid, process in processes.items():
-            if pid not in self._first_processes and process.parent in spared:
+            if pid not in self._initial_pids and process.parent in spared:
                 spared.add(pid)
         return processes.keys() - spared
 
 
-def _living_processes() -> dict[int, LivingProcess]:
+def _live_processes() -> dict[int, LiveProcess]:
     """Return all non-zombie descendants of this process by PID, parents first."""
     return {
-        pid: LivingProcess(
+        pid: LiveProcess(
             parent=process_tree.parent_of(pid),
             group=process_tree.group_of(pid),
             program=process_tree.program_of(pid),
             name=process_tree.name_of(pid),
-            has_handler=process_tree.catches(pid, signal.SIGTERM),
+            has_handler=process_tree.has_signal_handler(pid, signal.SIGTERM),
             is_runtime=apptainer.is_runtime(pid),
         )
         for pid in process_tree.descendants()
@@ -121,10 +121,10 @@ def _living_processes() -> dict[int, LivingProcess]:
     }
 
 
-def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]) -> _TermRound:
+def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _TermRound:
     """Choose the SIGTERM targets: the main programs and their ancestors, or nearly everything if none is left."""
     runtime = _container_runtime(processes)
-    waiting = without_signal - runtime
+    waiting = unsignaled - runtime
     catchers = {pid for pid, process in processes.items() if process.catches_term} - runtime
     programs = _topmost_programs(waiting, processes)
     launchers = {pid for pid in waiting if processes[pid].name in _GROUP_LAUNCHERS}
@@ -139,17 +139,17 @@ def _plan_round(processes: Mapping[int, LivingProcess], without_signal: set[int]
         awaited = catchers if targets != waiting else set()
 
     # A container is torn down when its init process exits, so hold that process while a program below it saves.
-    first_of = _first_processes_above(programs or catchers, runtime, processes)
-    held = set(first_of.values())
+    init_by_pid = _container_inits(programs or catchers, runtime, processes)
+    held = set(init_by_pid.values())
     if held and not programs:
-        awaited = first_of.keys() - held  # A shell outside the container would wait for the held process.
+        awaited = init_by_pid.keys() - held  # A shell outside the container would wait for the held process.
     held |= _parents_of_groups(held, processes) - runtime
     targets -= held
     targets -= launchers & _all_ancestors(runtime, processes)  # They would forward SIGTERM to the image server.
     return _TermRound(programs, targets, awaited, held, runtime)
 
 
-def _send_term(plan: _TermRound, processes: Mapping[int, LivingProcess]) -> None:
+def _send_term(plan: _TermRound, processes: Mapping[int, LiveProcess]) -> None:
     """Stop the held shells, send SIGTERM to the targets, and resume all other stopped processes."""
     # A shell would move on to its next command. Any other parent may need to read or respond to the program.
     stopped = {pid for pid in plan.held if processes[pid].is_shell}
@@ -166,35 +166,35 @@ def _send_term(plan: _TermRound, processes: Mapping[int, LivingProcess]) -> None
         process_tree.signal_groups(processes, signal.SIGCONT)
 
 
-def _signal_each(pids: Collection[int], number: int) -> None:
+def _signal_each(pids: Collection[int], signal_number: int) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
 
 
-def _container_runtime(processes: Mapping[int, LivingProcess]) -> set[int]:
+def _container_runtime(processes: Mapping[int, LiveProcess]) -> set[int]:
     """Return the processes that keep containers running. They need no SIGTERM, since they exit with the container.
 
     The runtime of a container that is still starting is not included.
     """
     runtimes = {pid for pid, process in processes.items() if process.is_runtime}
     servers = {pid for pid, process in processes.items() if process.name in apptainer.IMAGE_SERVERS}
-    others = processes.keys() - runtimes - servers
-    in_use = runtimes & _all_ancestors(others, processes)
+    workload = processes.keys() - runtimes - servers
+    in_use = runtimes & _all_ancestors(workload, processes)
     return in_use | {pid for pid in servers if processes[pid].parent in in_use}
 
 
-def _first_processes_above(pids: set[int], runtime: set[int], processes: Mapping[int, LivingProcess]) -> dict[int, int]:
+def _container_inits(pids: set[int], runtime: set[int], processes: Mapping[int, LiveProcess]) -> dict[int, int]:
     """Map each of `pids` that descends from a container's init process to that init process."""
-    first_of = {}
+    init_by_pid = {}
     for pid in pids:
         for ancestor in _ancestors(pid, processes):
             if ancestor not in runtime and processes[ancestor].parent in runtime:
-                first_of[pid] = ancestor
-    return first_of
+                init_by_pid[pid] = ancestor
+    return init_by_pid
 
 
-def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+def _parents_of_groups(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[int]:
     """Return the ancestors whose exit would orphan a process group above `pids`, such as the group of `timeout`.
 
     The kernel sends SIGHUP to all members of an orphaned group if one of them is stopped.
@@ -207,7 +207,7 @@ def _parents_of_groups(pids: set[int], processes: Mapping[int, LivingProcess]) -
     return parents
 
 
-def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+def _topmost_programs(pids: Collection[int], processes: Mapping[int, LiveProcess]) -> set[int]:
     """Return those of `pids` that catch SIGTERM, are not shells, and have no such process as an ancestor.
 
     Of several programs in one pipeline, only the first counts. If their pipes form a cycle, all count.
@@ -217,20 +217,20 @@ def _topmost_programs(pids: Collection[int], processes: Mapping[int, LivingProce
     return topmost - _readers_of(topmost, set(pids)) or topmost
 
 
-def _ancestors(pid: int, processes: Mapping[int, LivingProcess]) -> Iterator[int]:
+def _ancestors(pid: int, processes: Mapping[int, LiveProcess]) -> Iterator[int]:
     while (pid := processes[pid].parent) in processes:
         yield pid
 
 
-def _all_ancestors(pids: set[int], processes: Mapping[int, LivingProcess]) -> set[int]:
+def _all_ancestors(pids: set[int], processes: Mapping[int, LiveProcess]) -> set[int]:
     return {ancestor for pid in pids for ancestor in _ancestors(pid, processes)}
 
 
-def _readers_of(writers: Collection[int], others: set[int]) -> set[int]:
+def _readers_of(writers: Collection[int], candidates: set[int]) -> set[int]:
     """Return the `candidates` that read the stdout or stderr of `writers`, directly or further down a pipeline."""
     readers: set[int] = set()
     while writers:
         pipes = {process_tree.pipe_of(pid, descriptor) for pid in writers for descriptor in (1, 2)} - {""}
-        writers = {pid for pid in others - readers if process_tree.pipe_of(pid, 0) in pipes}
+        writers = {pid for pid in candidates - readers if process_tree.pipe_of(pid, 0) in pipes}
         readers.update(writers)
     return readers
